@@ -213,8 +213,14 @@ impl ControlNode {
     /// voters, which have no quorum without this node.
     pub fn shortest_lease_at_risk(&self) -> Option<LeaseLength> {
         let group = &self.handover.group;
-        let shortest =
-            group.state().flows().tasks().filter(|task| task.leased && !task.is_done()).map(|task| task.lease).min();
+        let shortest = group
+            .state()
+            .flows()
+            .tasks()
+            .iter()
+            .filter(|task| task.leased && !task.is_done())
+            .map(|task| task.lease)
+            .min();
         if group.status().voters.len() < 3 { shortest } else { None }
     }
 

@@ -43,7 +43,7 @@ pub(super) async fn run(mut leader: LeaderContext) {
         if last_gc_at.elapsed() >= VERSION_GC_INTERVAL {
             last_gc_at = Instant::now();
             let apps_with_old_versions =
-                state.flows().apps().filter(|app| !state.flows().prunable_versions(app, now_ms()).is_empty());
+                state.flows().apps().iter().filter(|app| !state.flows().prunable_versions(app, now_ms()).is_empty());
             commands.extend(apps_with_old_versions.map(|app| Command::DropVersions(app.name.clone())));
         }
         for command in &commands {
@@ -67,7 +67,12 @@ pub(super) async fn run(mut leader: LeaderContext) {
 }
 
 fn has_running_rollout(state: &State) -> bool {
-    state.flows().instances().filter_map(Instance::latest_rollout).any(|rollout| rollout.state == RolloutState::Running)
+    state
+        .flows()
+        .instances()
+        .iter()
+        .filter_map(Instance::latest_rollout)
+        .any(|rollout| rollout.state == RolloutState::Running)
 }
 
 /// Waits until the state differs from `seen`, and has then been unchanged for `quiet_time`. Keys and topics do not count.

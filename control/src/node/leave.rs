@@ -58,7 +58,7 @@ async fn leave(departure: &Departure) -> Result<(), Failure> {
         return Err(Failure::new(Code::Conflict, reason));
     }
     if let Some(node) = group.state().nodes().node(*me) {
-        group.state().flows().check_no_leases(node, now_ms())?;
+        group.state().flows().leases().check_no_leases(node, now_ms())?;
     }
     wait_for_other_owner(handover).await?;
     hand_over_data(departure).await.map_err(|failure| {

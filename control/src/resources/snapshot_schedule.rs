@@ -178,7 +178,7 @@ impl Schedule {
 /// Saves as many archives as possible, hard-linking those that the previous snapshot has. Returns the last failure.
 fn save_archives(state: &State, blobs: &Blobs, previous: Option<&ArchiveDir>, dir: &ArchiveDir) -> Option<String> {
     let mut failure = None;
-    for digest in state.flows().blobs().into_keys() {
+    for digest in state.flows().apps().blobs().into_keys() {
         if previous.is_none_or(|previous| dir.link(previous, digest).is_err())
             && let Err(error) = dir.copy(&blobs.path(&digest), digest)
         {

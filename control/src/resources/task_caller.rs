@@ -73,7 +73,7 @@ impl<'a> TaskCaller<'a> {
 
     /// The task's keys, if it is confined to its site.
     pub(super) fn site_keys(&self) -> Option<SiteKeys> {
-        let is_confined = self.state.flows().key_scope(self.task) == KeyScope::Site;
+        let is_confined = self.state.flows().rights().key_scope(self.task) == KeyScope::Site;
         is_confined.then(|| SiteKeys::new(&self.key_prefix(), self.site))
     }
 
@@ -85,7 +85,7 @@ impl<'a> TaskCaller<'a> {
         WriteOrigin {
             fence: self.task.exclusive.then(|| (id.clone(), fence)),
             writer: (self.state.level() >= RIGHTS).then(writer),
-            keys: self.state.flows().key_scope(self.task),
+            keys: self.state.flows().rights().key_scope(self.task),
         }
     }
 
@@ -162,7 +162,7 @@ impl<'a> TaskCaller<'a> {
     }
 
     fn check_right(&self, topic: &str, right: TopicRight) -> Result<(), Failure> {
-        self.state.flows().check_topic_right(self.task, topic, right)
+        self.state.flows().rights().check_topic_right(self.task, topic, right)
     }
 
     /// The narrow right does not extend to a group that is named after another worker's task.
@@ -171,7 +171,7 @@ impl<'a> TaskCaller<'a> {
         let flows = self.state.flows();
         let is_foreign = *group != self.task.instance
             && flows.task(&TaskId(group.clone())).is_some_and(|other| other.node != self.task.node);
-        if is_foreign && !flows.has_plain_topic(self.task, topic) {
+        if is_foreign && !flows.rights().has_plain_topic(self.task, topic) {
             let message =
                 format!("the right 'commit' does not cover group '{group}', which belongs to another worker's task");
             return Err(Failure::new(Code::Forbidden, message));

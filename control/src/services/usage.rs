@@ -84,7 +84,7 @@ fn page(mut workers: WorkersUsage, after: Option<NodeId>) -> WorkersUsage {
 }
 
 fn trim(state: &State, worker: NodeId, reported: Vec<UpstreamUsage>) -> Arc<[UpstreamUsage]> {
-    let limit = (state.flows().tasks_on(worker).count() * MAX_SERVICES_PER_FLOW).min(MAX_ENTRIES);
+    let limit = (state.flows().tasks().on(worker).count() * MAX_SERVICES_PER_FLOW).min(MAX_ENTRIES);
     let is_valid = |entry: &UpstreamUsage| {
         entry.name.len().max(entry.service.len()) <= MAX_NAME_BYTES
             && state.flows().task(&entry.task).is_some_and(|task| task.node == worker)

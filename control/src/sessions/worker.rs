@@ -298,7 +298,7 @@ impl WorkerSession {
         self.connection().as_ref().ok_or_else(not_attached_failure)?;
         let state = self.context.attacher.group.state();
         let now = now_ms();
-        Ok(apps.iter().flat_map(|app| state.flows().removals(app, now)).collect())
+        Ok(apps.iter().flat_map(|app| state.flows().removals().of_app(app, now)).collect())
     }
 
     /// Filters `apps` down to those whose data may be deleted. Only the owner responds, because its state is certain to
@@ -306,7 +306,7 @@ impl WorkerSession {
     fn removed_apps(&self, mut apps: Vec<String>) -> Result<Vec<String>, Failure> {
         self.connection().as_ref().ok_or_else(not_attached_failure)?;
         let state = self.context.attacher.group.state();
-        apps.retain(|app| state.flows().may_delete_data(app, now_ms()));
+        apps.retain(|app| state.flows().removals().may_delete_data(app, now_ms()));
         Ok(apps)
     }
 
@@ -352,7 +352,7 @@ impl WorkerSession {
                 platform: attach.platform.into(),
                 session: session.clone(),
             };
-            let report = self.context.attacher.group.state().flows().trim_report(worker, attach.report);
+            let report = self.context.attacher.group.state().flows().report_filter().trim(worker, attach.report);
             *connection = self.context.attacher.proxies.attach(worker, attached, report);
             if let Some(connection) = connection.as_ref()
                 && session.is_closed()

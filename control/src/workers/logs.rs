@@ -199,7 +199,7 @@ impl LogSelection {
     /// The instance's tasks on the selected workers, by worker.
     fn tasks<'a>(&'a self, state: &'a State) -> BTreeMap<NodeId, &'a Task> {
         let mut tasks: BTreeMap<_, _> =
-            state.flows().tasks_of_instance(&self.instance).map(|task| (task.node, task)).collect();
+            state.flows().tasks().of_instance(&self.instance).map(|task| (task.node, task)).collect();
         if self.worker.is_some() || self.selector.is_some() || self.site.is_some() {
             let workers: BTreeSet<NodeId> = self.workers(state).iter().map(|node| node.id).collect();
             tasks.retain(|worker, _| workers.contains(worker));
@@ -261,7 +261,8 @@ impl LogReader {
         }
         let should_run = state
             .flows()
-            .instance(&selection.instance)
+            .instances()
+            .get(&selection.instance)
             .is_some_and(|instance| instance.desired_state != DesiredInstanceState::Stopped);
         let awaits_task = tasks.is_empty() && should_run && selection.worker.is_none();
         let is_disconnected = |task: &Task| state.nodes().node(task.node).is_none_or(Node::is_disconnected);

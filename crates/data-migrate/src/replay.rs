@@ -180,7 +180,7 @@ impl Replay {
         if self.state.nodes().ring().owners() != [node] {
             // Remove the tasks first. Otherwise the current rules would count completed tasks in their instances.
             let removals: Vec<Edit> =
-                self.state.flows().tasks_on(node).map(|task| Edit::RemoveTask(task.instance.clone(), node)).collect();
+                self.state.flows().tasks().on(node).map(|task| Edit::RemoveTask(task.instance.clone(), node)).collect();
             for edit in removals {
                 self.apply_edit(edit)?;
             }

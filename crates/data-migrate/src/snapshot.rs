@@ -166,7 +166,7 @@ fn restore_record(replay: &mut Replay, record: Record) -> io::Result<()> {
         Record::App { versions } => versions.values().try_for_each(|version| put(replay, "app_version", version)),
         Record::Instance(instance) => put(replay, "instance", &records::convert_instance(instance)),
         Record::Task(task) => {
-            let instance = task["instance"].as_str().and_then(|name| replay.state.flows().instance(name));
+            let instance = task["instance"].as_str().and_then(|name| replay.state.flows().instances().get(name));
             let task = records::convert_task(
                 task,
                 instance.ok_or_else(|| io::Error::other("a task refers to an unknown instance"))?,

@@ -8,7 +8,7 @@ use longshore_wire::task::{NodeState, TaskState};
 
 /// Why a running task, or its outbox, makes no progress.
 pub fn of_task(state: &State, task: &Task, worker: Option<NodeState>, now_ms: u64) -> Option<tasks::Blockage> {
-    let Some(blockage) = state.flows().blockage(task, worker, now_ms) else {
+    let Some(blockage) = state.flows().task_views().blockage(task, worker, now_ms) else {
         return of_outbox(state, task, now_ms);
     };
     Some(tasks::Blockage {
@@ -35,8 +35,8 @@ fn advice(state: &State, task: &Task) -> String {
 /// Finds a topic that the task's flow declares and reads, with its consumer group. A Troy source names its group after
 /// the instance or the task.
 fn consumed_topic<'a>(state: &'a State, task: &'a Task) -> Option<(&'a str, &'a str)> {
-    let instance = state.flows().instance(&task.instance)?;
-    let flow = state.flows().app(&task.app)?.versions.get(&task.version)?.manifest.flows.get(&instance.flow)?;
+    let instance = state.flows().instances().get(&task.instance)?;
+    let flow = state.flows().apps().get(&task.app)?.versions.get(&task.version)?.manifest.flows.get(&instance.flow)?;
     flow.topics.iter().find_map(|name| {
         let topic = state.topics().get(name)?;
         let group = [task.id.as_str(), &task.instance].into_iter().find(|group| topic.has_group(group))?;
@@ -47,14 +47,14 @@ fn consumed_topic<'a>(state: &'a State, task: &'a Task) -> Option<(&'a str, &'a 
 /// The backlogs on a task's worker for the topics that its flow declares. Tasks of one app share them.
 pub fn outboxes<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a OutboxBacklog> {
     let backlogs = state.outboxes().on(task.node).iter();
-    backlogs.filter(|backlog| backlog.app == task.app && state.flows().declares_topic(task, &backlog.topic))
+    backlogs.filter(|backlog| backlog.app == task.app && state.flows().rights().declares_topic(task, &backlog.topic))
 }
 
 /// Why a task's outbox is blocked. As for other causes, only a running task counts as blocked.
 pub(crate) fn of_outbox(state: &State, task: &Task, now_ms: u64) -> Option<tasks::Blockage> {
     let blockage = outboxes(state, task).find_map(|backlog| describe_outbox(state, task.node, backlog).blocked)?;
     let worker = state.nodes().node(task.node).map(|node| state.nodes().node_state(node));
-    if state.flows().task_view(task, worker, now_ms).state != TaskState::Running {
+    if state.flows().task_views().of(task, worker, now_ms).state != TaskState::Running {
         return None;
     }
     Some(tasks::Blockage { cause: format!("outbox: {}", blockage.cause), ..blockage })

@@ -20,8 +20,8 @@ pub fn convergence(inputs: &Inputs, instance: &Instance) -> Convergence {
     {
         convergence.reasons.push(Unsettled { reason, count: 1, task: None, message });
     }
-    for task in flows.tasks_of_instance(&instance.name) {
-        let view = flows.task_view(task, inputs.worker_state(task.node), inputs.now_ms);
+    for task in flows.tasks().of_instance(&instance.name) {
+        let view = flows.task_views().of(task, inputs.worker_state(task.node), inputs.now_ms);
         let of_process = process_reason(inputs, instance, task, &view);
         convergence.working += usize::from(task.assigned && matches!(of_process, None | Some(Reason::MinReady)));
         for reason in of_process.into_iter().chain(change_reason(inputs, instance, task, &view)) {
@@ -95,8 +95,8 @@ fn process_reason(inputs: &Inputs, instance: &Instance, task: &Task, view: &Task
     };
     let age_ms = view.since_ms.map_or(0, |since_ms| inputs.now_ms.abs_diff(since_ms));
     let is_current = task.current_status().is_some() || view.state == TaskState::Running;
-    let verdict = if is_current { inputs.state.flows().verdict_after(task, age_ms) } else { Verdict::Pending };
-    let is_scheduled = inputs.state.flows().schedule_of(task).is_some();
+    let verdict = if is_current { inputs.state.flows().verdicts().after(task, age_ms) } else { Verdict::Pending };
+    let is_scheduled = inputs.state.flows().catalog().schedule_of(task).is_some();
     let has_next_run = task.schedule_status().is_some_and(|schedule| schedule.next_ms.is_some());
     match view.state {
         _ if !task.assigned => None,
@@ -142,7 +142,8 @@ fn hand_run_reason(inputs: &Inputs, instance: &Instance, task: &Task) -> Option<
 fn is_down(inputs: &Inputs, task: &Task, shown: TaskState) -> bool {
     match shown {
         TaskState::Running => {
-            let runtime = inputs.state.flows().instance(&task.instance).and_then(|it| inputs.state.runtime_of(it));
+            let runtime =
+                inputs.state.flows().instances().get(&task.instance).and_then(|it| inputs.state.runtime_of(it));
             runtime.is_some_and(|runtime| runtime == COMPOSE_RUNTIME)
         }
         TaskState::Starting | TaskState::Paused | TaskState::Stopping => false,
@@ -165,7 +166,7 @@ fn change_reason(inputs: &Inputs, instance: &Instance, task: &Task, view: &TaskV
     if instance.desired_state == DesiredInstanceState::Stopped || is_offline || instance.freeze().matches(node) {
         return None;
     }
-    if inputs.state.flows().change_failure(task).is_some() {
+    if inputs.state.flows().verdicts().change_failure(task).is_some() {
         return Some(Reason::ChangeFailed);
     }
     let is_behind = task.spec() != instance.spec() || task.running_version() != instance.version;

@@ -27,7 +27,7 @@ pub enum Recovery {
 pub fn health(scan: &Scan, worker: NodeId) -> MachineHealth {
     let is_broken =
         |task: &Task| problems(scan, worker).any(|it| it.is_about(task) && PROCESS_KINDS.contains(&it.kind));
-    let tasks = scan.inputs.state.flows().tasks_on(worker);
+    let tasks = scan.inputs.state.flows().tasks().on(worker);
     let working = tasks.filter(|task| is_up(scan, task) && !is_broken(task));
     MachineHealth {
         working: working.map(|task| task.instance.clone()).collect(),
@@ -54,7 +54,7 @@ pub fn recovery(scan: &Scan, worker: NodeId, before: &MachineHealth) -> Recovery
     }
     let mut restarts = 0;
     for instance in before.working.iter().filter(|instance| is_wanted_on(scan, instance, node)) {
-        match state.flows().task_at(instance, worker).filter(|task| task.assigned) {
+        match state.flows().tasks().at(instance, worker).filter(|task| task.assigned) {
             None if has_moved(scan, instance) => {}
             None => return Recovery::Broken(format!("{instance} has no task there any more")),
             Some(task) if !is_up(scan, task) => return Recovery::Pending(format!("{instance} is not ready")),
@@ -86,13 +86,13 @@ fn identify(scan: &Scan, finding: &Finding) -> Vec<String> {
 /// Whether a task is neither starting nor stopping. If it has ended unexpectedly, that is a problem of its own.
 fn is_up(scan: &Scan, task: &Task) -> bool {
     use TaskState::{Complete, Paused, Running, Scheduled, Stopped};
-    let view = scan.inputs.state.flows().task_view(task, scan.inputs.worker_state(task.node), scan.inputs.now_ms);
+    let view = scan.inputs.state.flows().task_views().of(task, scan.inputs.worker_state(task.node), scan.inputs.now_ms);
     task.assigned && matches!(view.state, Running | Paused | Scheduled | Complete | Stopped)
 }
 
 /// Returns false if an operator has taken an instance off a worker in the meantime.
 fn is_wanted_on(scan: &Scan, instance: &str, node: &Node) -> bool {
-    let Some(instance) = scan.inputs.state.flows().instance(instance) else { return false };
+    let Some(instance) = scan.inputs.state.flows().instances().get(instance) else { return false };
     let selector = Selector::parse_for_flow(&instance.for_placement().selector).unwrap_or_default();
     instance.desired_state != DesiredInstanceState::Stopped
         && node.desired_state != DesiredNodeState::Drained
@@ -102,6 +102,6 @@ fn is_wanted_on(scan: &Scan, instance: &str, node: &Node) -> bool {
 /// Whether another worker has taken the place of this one, as it does when a lease runs out during a reboot.
 fn has_moved(scan: &Scan, instance: &str) -> bool {
     let state = &scan.inputs.state;
-    let instance = state.flows().instance(instance).filter(|instance| instance.on != Distribution::All);
+    let instance = state.flows().instances().get(instance).filter(|instance| instance.on != Distribution::All);
     instance.is_some_and(|instance| state.unplaced(instance, scan.inputs.now_ms).is_none())
 }

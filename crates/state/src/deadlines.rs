@@ -23,7 +23,7 @@ impl Deadlines {
     pub fn due_commands(&mut self, state: &State, now_ms: u64) -> Vec<Command> {
         self.timers.start_round(now_ms);
         let mut commands = self.release_expired_leases(state);
-        if state.flows.is_waiting_for_old_leases() && self.timers.poll(Timer::LeaseWait) >= LEASE_WAIT_MS {
+        if state.flows.nodes().is_waiting_for_old_leases() && self.timers.poll(Timer::LeaseWait) >= LEASE_WAIT_MS {
             commands.push(Command::EndLeaseWait);
         }
         commands.extend(state.rollouts().due_commands(&mut self.timers));
@@ -40,7 +40,7 @@ impl Deadlines {
         for (worker, revision) in state.nodes().iter().filter_map(|node| Some((node.id, node.closing?.revision))) {
             self.no_closing_at = None;
             let age = self.timers.poll(Timer::Closing(revision));
-            let lengths = state.flows.tasks_on(worker).filter(|task| task.has_lease()).map(|task| task.lease);
+            let lengths = state.flows.tasks.on(worker).filter(|task| task.has_lease()).map(|task| task.lease);
             // The closing itself lasts for the default lease length, so that length applies even without a task.
             let lengths = lengths.chain([LeaseLength::DEFAULT]);
             if let Some(length) = lengths.filter(|length| length.wait_ms() <= age).max() {

@@ -129,7 +129,10 @@ impl<'a> Gate<'a> {
 
     fn with_reboots(state: &'a State, reboots: BTreeMap<NodeId, &'a Target>) -> Self {
         let flows = &state.flows;
-        let readers = flows.instances().filter_map(|it| Some((it.name.as_str(), flows.data_source(it, it.version)?)));
+        let readers = flows
+            .instances
+            .iter()
+            .filter_map(|it| Some((it.name.as_str(), flows.catalog().data_source(it, it.version)?)));
         Self { state, reboots, readers: readers.collect() }
     }
 
@@ -137,7 +140,7 @@ impl<'a> Gate<'a> {
         let flows = &self.state.flows;
         // A task keeps serving until its worker has received a new revision, so the last status counts.
         let state = task.status.as_ref().map(|status| status.state);
-        let verdict = flows.verdict(task);
+        let verdict = flows.verdicts().of(task);
         // A worker that restarts for new settings is back in a moment, so a task that did not work still counts as such.
         let is_still_down = || (verdict.is_failing() || !is_up(task)) && self.state.queue().is_configuring(node.id);
         let is_connected = !node.is_disconnected() || is_still_down();
@@ -158,7 +161,7 @@ impl<'a> Gate<'a> {
             // Its worker looks for a hand-run project only after the download.
             None if state == Some(TaskState::Fetching)
                 && !is_broken
-                && flows.adopts_project(instance, task.version) =>
+                && flows.apps.adopts_project(instance, task.version) =>
             {
                 Condition::OnTrial
             }
@@ -167,7 +170,8 @@ impl<'a> Gate<'a> {
             None if self.running_reader(&instance.name, node.id).is_some() => Condition::InRun,
             None => Condition::Ready,
         };
-        let is_job = || flows.running_settings(task).is_some_and(|it| Lifetime::of(it, true) == Lifetime::Job);
+        let is_job =
+            || flows.catalog().running_settings(task).is_some_and(|it| Lifetime::of(it, true) == Lifetime::Job);
         if matches!(condition, Condition::NotReady | Condition::Offline) && is_job() {
             Condition::Idle
         } else {
@@ -178,7 +182,8 @@ impl<'a> Gate<'a> {
     /// The condition of a task that a wave has taken, until it has passed. The wave's deadline bounds that time.
     fn condition_in_wave(&self, instance: &Instance, task: &Task, verdict: &Verdict) -> Option<Condition> {
         let has_open_turn = |track| {
-            let waves = instance.active_rollout(track).or_else(|| self.state.flows.missed_rollout(instance, track));
+            let waves =
+                instance.active_rollout(track).or_else(|| self.state.flows.catch_ups().missed_rollout(instance, track));
             let turn = task.turn_since(track, 0).filter(|turn| turn.result.is_none());
             turn.zip(waves).is_some_and(|(turn, waves)| turn.rollout == waves.revision)
         };
@@ -186,13 +191,13 @@ impl<'a> Gate<'a> {
         let is_about_to_switch = task.turn.is_some_and(|turn| turn.result.is_none())
             && task.is_before_switch()
             && (matches!(task.phase(), Some(Phase::Downloading | Phase::Preparing))
-                || self.state.flows.is_on_its_way(task));
+                || self.state.flows.deployments().is_on_its_way(task));
         let of_spec = (has_open_turn(Track::Spec) || is_about_to_switch) && !task.is_staged();
         let of_secrets = has_open_turn(Track::Secrets) && !task.is_hand_run();
         let secrets_phase = task.deployment_status().and_then(|it| it.secrets_change.as_ref()).map(|it| it.phase);
         let awaits_switch = (of_spec && matches!(task.phase(), Some(Phase::Preparing | Phase::Staged | Phase::Due)))
             || (of_secrets && secrets_phase == Some(Phase::Preparing))
-            || ((of_spec || of_secrets) && self.state.flows.is_on_its_way(task));
+            || ((of_spec || of_secrets) && self.state.flows.deployments().is_on_its_way(task));
         // A secret's wave may be waiting for the rollback of a broken task.
         let is_judged = of_spec || (of_secrets && instance.running_secret_rollout().is_some() && !verdict.is_failing());
         if awaits_switch || (is_judged && !is_up(task)) {
@@ -205,7 +210,7 @@ impl<'a> Gate<'a> {
     /// The job whose run is reading the data of an instance's task on this worker.
     fn running_reader(&self, instance: &str, worker: NodeId) -> Option<&'a Task> {
         let readers = self.readers.iter().filter(|(_, source)| *source == instance);
-        readers.filter_map(|(reader, _)| self.state.flows.task_at(reader, worker)).find(|job| is_in_run(job))
+        readers.filter_map(|(reader, _)| self.state.flows.tasks.at(reader, worker)).find(|job| is_in_run(job))
     }
 
     /// The rebooting machines on which a task of this instance has worked, and has lost its lease since.
@@ -216,7 +221,7 @@ impl<'a> Gate<'a> {
         };
         self.reboots
             .iter()
-            .filter(move |(worker, target)| had_task(target) && self.state.flows.task_at(instance, **worker).is_none())
+            .filter(move |(worker, target)| had_task(target) && self.state.flows.tasks.at(instance, **worker).is_none())
             .filter_map(|(worker, _)| self.state.nodes().node(*worker))
     }
 }

@@ -191,7 +191,9 @@ impl State {
             }
             Command::SetAlive { node, alive } => self.nodes_mut().set_alive(ctx, *node, *alive),
             Command::SetRing { owners } => self.nodes_mut().set_ring(owners),
-            Command::RemoveNode { node } => self.remove_node(ctx, *node).inspect(|_| self.flows.release_pins(*node)),
+            Command::RemoveNode { node } => {
+                self.remove_node(ctx, *node).inspect(|_| self.flows.locations.release_pins(*node))
+            }
             Command::SetDesiredState { nodes, desired, grace_ms } => {
                 self.nodes_mut().set_desired_state(nodes, *desired, *grace_ms)
             }
@@ -228,11 +230,11 @@ impl State {
             Command::RemoveApp { app } => self.flows.remove_app_keeping_data(ctx, app),
             Command::PurgeApp { app } => self.flows.purge_app(ctx, app),
             Command::SetDataLocation { instance, app, node, present } => {
-                self.flows.set_data_location((instance.clone(), app.clone(), *node), *present)
+                self.flows.data_recorder().set_data_location((instance.clone(), app.clone(), *node), *present)
             }
             Command::AcceptEmptyData(nodes) => {
                 for node in nodes {
-                    self.flows.accept_empty_data(*node);
+                    self.flows.data_recorder().accept_empty_data(*node);
                 }
                 Ok(Reply::Done)
             }
@@ -242,16 +244,16 @@ impl State {
             Command::Planned { request, plans } => self.apply_plans(ctx, request.as_deref(), plans),
             // The level has risen since the command was proposed.
             Command::Upgrade { .. } | Command::Promote { .. } | Command::Update(_) | Command::EndWave(_)
-                if !self.flows.has_legacy_rollouts() =>
+                if !self.flows.nodes().has_legacy_rollouts() =>
             {
                 Ok(Reply::Stale)
             }
             Command::Upgrade { instance, to, options, gates } => {
-                self.flows.upgrade(ctx, instance, *to, (*options, gates))
+                self.flows.legacy_mut().upgrade(ctx, instance, *to, (*options, gates))
             }
-            Command::Promote { instance, force } => self.flows.promote(ctx, instance, *force),
-            Command::Update(update) => self.flows.update(ctx, update),
-            Command::EndWave(result) => self.flows.end_wave(ctx, result),
+            Command::Promote { instance, force } => self.flows.legacy_mut().promote(ctx, instance, *force),
+            Command::Update(update) => self.flows.legacy_mut().update(ctx, update),
+            Command::EndWave(result) => self.flows.legacy_mut().end_wave(ctx, result),
             Command::RestartTask(task) => self.flows.restart_task(ctx, task),
             Command::StopTask(task) => self.flows.stop_task(task),
             Command::RunNow { instance, node } => self.flows.run_now(ctx, instance, *node),
@@ -296,7 +298,7 @@ impl State {
                 Ok(Reply::Done)
             }
             Command::Problem(command) => self.announce_problem(ctx, command),
-            Command::EndLeaseWait => self.flows.end_lease_wait(),
+            Command::EndLeaseWait => self.flows.nodes_mut().end_lease_wait(),
             Command::ReleaseInstance(instance) => self.flows.release_instance(ctx, instance),
             Command::KeyRotation(command) => self.apply_key_rotation(command),
             Command::Secret(command) => self.flows.apply_secret_command(ctx, command),
@@ -320,9 +322,9 @@ impl fmt::Debug for State {
             .field("applied", &self.nodes().applied)
             .field("cluster", &self.nodes().cluster)
             .field("nodes", &self.nodes().by_id.len())
-            .field("apps", &self.flows.apps.len())
-            .field("instances", &self.flows.instances.len())
-            .field("tasks", &self.flows.tasks.len())
+            .field("apps", &self.flows.apps.by_name.len())
+            .field("instances", &self.flows.instances.by_name.len())
+            .field("tasks", &self.flows.tasks.by_instance.len())
             .finish_non_exhaustive()
     }
 }

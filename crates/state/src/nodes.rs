@@ -5,6 +5,7 @@ pub(crate) mod level;
 pub(crate) mod lookup;
 pub(crate) mod record;
 pub(crate) mod registry;
+mod restore;
 pub mod ring;
 pub(crate) mod roster;
 pub mod selector;
@@ -124,5 +125,12 @@ impl Nodes {
 pub(crate) fn diff_key<'a, K, V>(item: &DiffItem<'a, 'a, K, V>) -> &'a K {
     match item {
         DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { old: (key, _), .. } => key,
+    }
+}
+
+impl Nodes {
+    /// A revision that is at least that of every past app removal, and below that of every future one.
+    pub fn newest_revision(&self) -> u64 {
+        self.last_revision
     }
 }

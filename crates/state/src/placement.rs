@@ -74,7 +74,7 @@ impl Placer {
         let mut commands = Vec::new();
         let mut to_close = BTreeSet::new();
         for (name, tracker) in &mut self.instances {
-            let Some(instance) = state.flows.instance(name) else { continue };
+            let Some(instance) = state.flows.instances.get(name) else { continue };
             let context = PlanContext { state, workers: &self.workers, loads: &load, now_ms: self.now_ms };
             let grouping = tracker.per().and_then(|label| self.groupings.get_mut(label));
             let moves = tracker.plan(context, instance, grouping, &mut to_close);
@@ -107,24 +107,29 @@ impl Placer {
     fn readers<'a>(&self, state: &'a State) -> Vec<(&'a Instance, String)> {
         let reader = |(name, tracker): (&String, &InstanceTracker)| {
             let (_, source) = tracker.requirements.as_ref()?.source.as_ref()?;
-            Some((state.flows.instance(name)?, source.clone()))
+            Some((state.flows.instances.get(name)?, source.clone()))
         };
         self.instances.iter().filter_map(reader).collect()
     }
 
     /// Compares the state with that of the last plan, and updates the workers' loads and the workers to re-examine.
     fn track_changes(&mut self, state: &State) {
-        let is_legacy = state.flows.has_legacy_rollouts();
+        let is_legacy = state.flows.nodes().has_legacy_rollouts();
         if is_legacy != self.is_legacy {
             *self =
                 Self { only_instance: self.only_instance.take(), now_ms: self.now_ms, is_legacy, ..Self::default() };
         }
         let last_state = std::mem::replace(&mut self.last_state, state.for_placer());
-        let mut changed_instances: Vec<&String> =
-            last_state.flows.instances.diff(&state.flows.instances).map(|item| diff_key(&item)).collect();
+        let mut changed_instances: Vec<&String> = last_state
+            .flows
+            .instances
+            .by_name
+            .diff(&state.flows.instances.by_name)
+            .map(|item| diff_key(&item))
+            .collect();
         let readers = self.readers(state);
         for (reader, source) in &readers {
-            let current = state.flows.data_source(reader, reader.for_placement().version);
+            let current = state.flows.catalog().data_source(reader, reader.for_placement().version);
             if current != Some(source) && !changed_instances.contains(&&reader.name) {
                 changed_instances.push(&reader.name);
             }
@@ -167,7 +172,7 @@ impl Placer {
     }
 
     fn track_tasks(&mut self, last_state: &State, state: &State, readers: &[(&Instance, String)]) {
-        let mut changes = last_state.flows.tasks.diff(&state.flows.tasks).peekable();
+        let mut changes = last_state.flows.tasks.by_instance.diff(&state.flows.tasks.by_instance).peekable();
         // The changes are ordered by instance, so each instance is looked up once.
         while let Some((instance, _)) = changes.peek().map(diff_key) {
             let instance: &str = instance;
@@ -199,7 +204,7 @@ impl Placer {
     /// Starts to track those of these instances that exist.
     fn add_trackers(&mut self, state: &State, names: &[&String]) {
         let mut trackers = Vec::new();
-        for instance in names.iter().filter_map(|name| state.flows.instance(name)) {
+        for instance in names.iter().filter_map(|name| state.flows.instances.get(name)) {
             if self.only_instance.as_ref().is_none_or(|name| *name == instance.name) {
                 trackers.push((instance.name.clone(), InstanceTracker::new(state, instance)));
             }
@@ -237,8 +242,8 @@ impl State {
     fn for_placer(&self) -> Self {
         let mut copy = Self::default();
         copy.nodes_mut().by_id.clone_from(&self.nodes().by_id);
-        copy.flows.tasks.clone_from(&self.flows.tasks);
-        copy.flows.instances.clone_from(&self.flows.instances);
+        copy.flows.tasks.by_instance.clone_from(&self.flows.tasks.by_instance);
+        copy.flows.instances.by_name.clone_from(&self.flows.instances.by_name);
         copy.flows.locations.clone_from(&self.flows.locations);
         copy
     }
@@ -276,7 +281,7 @@ mod tests {
     /// Builds a state with `workers` ready workers and two unplaced instances, `a` and `b`, with the distribution `on`.
     fn state(workers: u32, on: Distribution) -> State {
         let mut state = State::default();
-        state.flows.apps.clone_from(&populated_state().flows.apps);
+        state.flows.apps.by_name.clone_from(&populated_state().flows.apps.by_name);
         for number in 1..=workers {
             let mut node = worker(&format!("w{number}"), "");
             node.id = NodeId::from_u128(number.into());
@@ -286,7 +291,7 @@ mod tests {
             state.nodes_mut().insert_node(node);
         }
         for name in ["a", "b"] {
-            state.flows.instances.insert(name.into(), Arc::new(instance(name, on)));
+            state.flows.instances.by_name.insert(name.into(), Arc::new(instance(name, on)));
         }
         state
     }

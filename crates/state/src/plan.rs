@@ -85,13 +85,13 @@ impl State {
         let separated = if is_relabelling { self.separated_users(&after) } else { Vec::new() };
         let mut plans = Vec::new();
         for instance in
-            after.flows.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)
+            after.flows.instances.iter().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)
         {
             if named.is_some_and(|name| *name != instance.name) {
                 continue;
             }
             let mut plan = InstancePlan { instance: instance.name.clone(), ..InstancePlan::default() };
-            let earlier = self.flows.instance(&instance.name).unwrap_or(instance);
+            let earlier = self.flows.instances.get(&instance.name).unwrap_or(instance);
             plan.warnings = unused_options(&after.flows, earlier, instance);
             plan.warnings.extend(missing_protections(&after.flows, earlier, instance));
             if named.is_some() {
@@ -124,11 +124,11 @@ impl State {
                 }
             }
             plan.warnings.extend(after.flows.min_ready_warning(Some(earlier), instance, &plan.start));
-            plan.warnings.extend(after.flows.left_behind_warning(instance, plan.from_version, plan.to_version));
+            plan.warnings.extend(after.flows.apps.left_behind_warning(instance, plan.from_version, plan.to_version));
             if named.is_some() || is_relabelling {
                 self.plan_sites(&after, instance, &mut plan);
             }
-            if !plan.end.is_empty() && after.flows.adopts_project(instance, plan.from_version) {
+            if !plan.end.is_empty() && after.flows.apps.adopts_project(instance, plan.from_version) {
                 let name = &instance.name;
                 plan.warnings.push(format!("where a task of '{name}' ends, a project that it has adopted stays down"));
             }
@@ -145,7 +145,7 @@ impl State {
     /// Adds the effects of the specification's rollout that the command has started or continued. Returns whether
     /// there is one. `self` is the state before the command, and `instance` is from `after`.
     fn plan_spec_change(&self, after: &Self, instance: &Instance, plan: &mut InstancePlan) -> bool {
-        let Some(earlier) = self.flows.instance(&instance.name) else { return false };
+        let Some(earlier) = self.flows.instances.get(&instance.name) else { return false };
         let is_new = instance.rollout != earlier.rollout;
         let Some(rollout) = instance.rollout.as_ref().filter(|_| is_new || instance.running_rollout().is_some()) else {
             return false;
@@ -163,8 +163,8 @@ impl State {
             let mut target = Instance { rollout: None, ..instance.clone() };
             target.set_spec(to);
             // The placer adds exclusive tasks only once no other task has to catch up.
-            for node in self.flows.tasks_of_instance(&instance.name).map(|task| task.node) {
-                settled.flows.modify_task(&instance.name, node, |task| {
+            for node in self.flows.tasks.of_instance(&instance.name).map(|task| task.node) {
+                settled.flows.tasks.modify(&instance.name, node, |task| {
                     task.set_spec(&target, to);
                     task.previous_secrets.clear();
                 });
@@ -183,7 +183,7 @@ impl State {
     /// Spares the tasks that are frozen in `after`, and adds those that catch up because they no longer are. The
     /// restarts for labels are immediate ones, so it only returns the number of those that wait for the window.
     fn plan_freeze(&self, after: &Self, instance: &Instance, is_named: bool, plan: &mut InstancePlan) -> usize {
-        let Some(earlier) = self.flows.instance(&instance.name) else { return 0 };
+        let Some(earlier) = self.flows.instances.get(&instance.name) else { return 0 };
         let mut staged = 0;
         let (before, freeze) = (earlier.freeze(), instance.freeze());
         let mut restart = BTreeSet::from_iter(plan.restart.iter().copied());
@@ -216,10 +216,10 @@ impl State {
 
     /// Adds the tasks with templates on those of `workers` whose labels differ in `after`.
     fn plan_rendering(&self, after: &Self, workers: &[NodeId], plan: &mut InstancePlan) {
-        let Some(instance) = self.flows.instance(&plan.instance) else { return };
+        let Some(instance) = self.flows.instances.get(&plan.instance) else { return };
         let labels = |state: &Self, worker| state.nodes().node(worker).map(|node| Arc::clone(&node.set_labels));
-        for task in workers.iter().filter_map(|worker| self.flows.task_at(&instance.name, *worker)) {
-            let Some((_, flow)) = self.flows.flow_of(instance, task.running_version()) else { continue };
+        for task in workers.iter().filter_map(|worker| self.flows.tasks.at(&instance.name, *worker)) {
+            let Some((_, flow)) = self.flows.apps.flow_of(instance, task.running_version()) else { continue };
             let settings = &flow.settings;
             let Some((old, new)) = labels(self, task.node).zip(labels(after, task.node)) else { continue };
             let is_changed = |name: &str| old.get(name) != new.get(name);
@@ -243,7 +243,7 @@ impl State {
     /// Adds the tasks that the placer would start and end for this instance.
     fn plan_placement(&self, instance: Instance, plan: &mut InstancePlan) {
         let mut state = self.clone();
-        state.flows.instances.insert(instance.name.clone(), Arc::new(instance));
+        state.flows.instances.insert(instance);
         for command in Placer::for_instance(&plan.instance).plan(&state) {
             let Command::Assign(assignment) = command else { continue };
             for (node, change) in assignment.moves {
@@ -259,18 +259,20 @@ impl State {
     /// Adds the secret values that differ in `after`, and the restarts that they cause.
     fn plan_secret_changes(&self, after: &Self, instance: &Instance, plan: &mut InstancePlan) {
         let is_new_rollout =
-            self.flows.instance(&instance.name).is_some_and(|it| it.secret_rollout != instance.secret_rollout);
+            self.flows.instances.get(&instance.name).is_some_and(|it| it.secret_rollout != instance.secret_rollout);
         let mut counted = BTreeSet::from_iter(plan.restart.iter().copied());
         let ending = BTreeSet::from_iter(plan.end.iter().copied());
         let mut secrets = BTreeMap::<String, SecretPlan>::new();
         for (task, node) in
             self.flows.placed_tasks(instance).filter(|(task, node)| !task.is_done() && !ending.contains(&node.id))
         {
-            if !is_new_rollout && after.flows.task(&task.id).is_some_and(|task| after.flows.is_failed_job(task)) {
+            if !is_new_rollout
+                && after.flows.task(&task.id).is_some_and(|task| after.flows.ended_jobs().is_failed(task))
+            {
                 continue;
             }
             let current = self.flows.resolver().secret_versions(task);
-            for declared in self.flows.declared_secrets(instance, task.running_version()) {
+            for declared in self.flows.apps.declared_secrets(instance, task.running_version()) {
                 let Some(target) = after.flows.resolver().final_secret(task, declared) else { continue };
                 let is_retargeted =
                     is_new_rollout || self.flows.resolver().final_secret(task, declared) != Some(target);
@@ -287,7 +289,7 @@ impl State {
                 let is_replaced = after.flows.secrets.newest(&target.secret) != Some(target)
                     || !instance.withdrawn_secrets.is_empty();
                 entry.is_older |= target.version < *version && is_replaced;
-                if self.flows.schedule_of(task).is_none() && counted.insert(node.id) {
+                if self.flows.catalog().schedule_of(task).is_none() && counted.insert(node.id) {
                     plan.restart.push(node.id);
                 }
             }

@@ -42,7 +42,7 @@ impl<'a> Reconciliation<'a> {
 
     /// Returns the steps to execute now. `is_stopping` says whether a stop command for a task is still in flight.
     pub fn steps(&self, is_stopping: impl Fn(&TaskId) -> bool) -> Vec<Step> {
-        let is_referenced = |digest: &Digest| self.state.flows.archive_version(self.worker, *digest).is_some();
+        let is_referenced = |digest: &Digest| self.state.flows.archives().version(self.worker, *digest).is_some();
         let referenced = self.report.archives.iter().copied().filter(is_referenced).collect();
         let mut steps = steps(&self.desired, self.report, &referenced);
         if self.level >= DURABLE_WORKERS {
@@ -53,7 +53,7 @@ impl<'a> Reconciliation<'a> {
                 }
             }
         }
-        let is_too_new = |digest| self.state.flows.archive_level(self.worker, digest) > self.level;
+        let is_too_new = |digest| self.state.flows.archives().level_of(self.worker, digest) > self.level;
         let sendable = |step: Step| match step {
             // The worker would ignore features above its level. An older version of the task keeps running.
             _ if step.archive().is_some_and(is_too_new) => None,
@@ -69,12 +69,12 @@ impl<'a> Reconciliation<'a> {
     /// Returns the step that stops a reported task, or `None` if it must stay, or the report will assign it again.
     fn stop_step(&self, id: TaskId) -> Option<Step> {
         let status = status_of(self.report, &id)?;
-        if self.state.flows.is_unmanaged(self.worker, status) {
+        if self.state.flows.restored_tasks().is_unmanaged(self.worker, status) {
             return None;
         }
         let mut recorded_losses = None;
         if let Some(task) = self.state.flows.task(&id).filter(|task| task.node == self.worker) {
-            if self.state.flows.must_reinstate(task, status) {
+            if self.state.flows.ended_jobs().must_reinstate(task, status) {
                 return None;
             }
             // Only then are the worker's reports of the task committed, so that the counts will match.
@@ -88,7 +88,7 @@ impl<'a> Reconciliation<'a> {
     /// Returns the step that sends a specification to the worker, or `None` if it must be withheld.
     fn start_step(&self, spec: Box<TaskSpec>) -> Option<Step> {
         let task = self.state.flows.task(&spec.task)?;
-        if self.state.flows.must_retry_elsewhere(task) {
+        if self.state.flows.ended_jobs().must_retry_elsewhere(task) {
             return None;
         }
         if status_of(self.report, &task.id).is_some_and(|status| task.would_inherit_losses(status)) {
@@ -96,7 +96,7 @@ impl<'a> Reconciliation<'a> {
         }
         // A new task would start with the labels of the worker's old group, or without the settings of its predecessor.
         if status_of(self.report, &task.id).is_none()
-            && (self.state.flows.must_withhold_labels(self.worker, &self.report.tasks)
+            && (self.state.flows.grouping().must_withhold_labels(self.worker, &self.report.tasks)
                 || self.state.queue().workers_awaiting_settings().any(|worker| worker == self.worker))
         {
             return None;
@@ -111,13 +111,13 @@ impl<'a> Reconciliation<'a> {
         if lacks_secret && status_of(self.report, &task.id).is_none() {
             return None;
         }
-        Some(Step::Deploy(Box::new(self.state.flows.task_deployment(task)?)))
+        Some(Step::Deploy(Box::new(self.state.flows.deployments().of(task)?)))
     }
 
     /// Returns the steps that send a task again, so that its worker erases a secret.
     fn secret_repairs(&self) -> impl Iterator<Item = Step> {
         let flows = &self.state.flows;
-        let must_erase = move |task: &Task| !task.is_done() && flows.secrets_to_erase(task).next().is_some();
+        let must_erase = move |task: &Task| !task.is_done() && flows.resolver().secrets_to_erase(task).next().is_some();
         let specs = self.desired.tasks.iter().filter(move |spec| {
             status_of(self.report, &spec.task).is_some_and(TaskStatus::has_unlisted_secrets)
                 && flows.task(&spec.task).is_some_and(must_erase)
@@ -135,7 +135,7 @@ impl<'a> Reconciliation<'a> {
             // A task that has failed for good rolls back as soon as it has the archive.
             let may_roll_back = active.is_some() || status.has_failing_verdict();
             for version in active.into_iter().chain(deployment.last_good_version.filter(|_| may_roll_back)) {
-                let stored = self.state.flows.app(&spec.app).and_then(|app| app.versions.get(&version));
+                let stored = self.state.flows.apps.get(&spec.app).and_then(|app| app.versions.get(&version));
                 lost.extend(stored.map(|stored| stored.digest).filter(|digest| !self.report.archives.contains(digest)));
             }
         }
@@ -159,9 +159,9 @@ struct DesiredState {
 impl DesiredState {
     fn for_worker(state: &State, node: &Node, level: u32, report: &Report) -> Self {
         let spec = |task: &Task| {
-            let spec = state.flows.task_spec(task)?;
+            let spec = state.flows.deployments().spec(task)?;
             if !task.is_done() {
-                return state.flows.may_start(task, &report.tasks).then_some(spec);
+                return task.may_start(&report.tasks).then_some(spec);
             }
             // A finished task is never started again. The worker retains its record until the worker is drained.
             let status = status_of(report, &task.id).filter(|_| !node.is_draining())?;
@@ -170,7 +170,7 @@ impl DesiredState {
         Self {
             state: node.desired_state,
             grace_ms: node.grace_ms,
-            tasks: state.flows.desired_tasks_on(node.id).filter_map(spec).collect(),
+            tasks: state.flows.tasks.desired_on(node.id).filter_map(spec).collect(),
             uses_deployments: level.min(state.level()) >= SAFE_CHANGES,
         }
     }

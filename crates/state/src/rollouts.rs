@@ -61,7 +61,7 @@ impl<'a> Rollouts<'a> {
     pub fn plan(self, request: Command) -> Result<Command, Failure> {
         let state = self.state;
         let plans = match &request {
-            _ if state.flows.has_legacy_rollouts() => return Ok(request),
+            _ if state.flows.nodes().has_legacy_rollouts() => return Ok(request),
             Command::Upgrade { instance, to, options, gates } => {
                 vec![Draft::plan(state, instance, |draft| request::upgrade(draft, *to, *options, gates))?]
             }
@@ -82,21 +82,22 @@ impl<'a> Rollouts<'a> {
     /// The commands that advance the rollouts, and the tasks that have missed one.
     pub(crate) fn due_commands(self, timers: &mut Timers) -> Vec<Command> {
         let state = self.state;
-        if state.flows.has_legacy_rollouts() {
+        if state.flows.nodes().has_legacy_rollouts() {
             let unplaced_reason = &|instance: &Instance| Some(state.unplaced(instance, 0)?.reason);
             let results = Evaluator { timers, unplaced_reason }.evaluate(&state.flows);
             return results.into_iter().map(Command::EndWave).collect();
         }
-        let active = state.flows.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
+        let active =
+            state.flows.instances.iter().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
         let plans = active.filter_map(|instance| Draft::plan_progress(state, instance, timers));
         plans.map(|plan| Command::Planned { request: None, plans: vec![plan] }).collect()
     }
 
     /// A task's stage in its instance's unfinished rollout of a specification. Only the leader sees deadlines pass.
     pub fn stage(self, task: &Task) -> Option<Stage> {
-        let instance = self.state.flows.instance(&task.instance)?;
+        let instance = self.state.flows.instances.get(&task.instance)?;
         let rollout = instance.unfinished_rollout()?;
-        if self.state.flows.has_legacy_rollouts() || !task.should_run() {
+        if self.state.flows.nodes().has_legacy_rollouts() || !task.should_run() {
             return None;
         }
         let survey = Survey::new(self.state, instance, Track::Spec, Some(rollout));
@@ -105,8 +106,8 @@ impl<'a> Rollouts<'a> {
 
     /// For a rollout that awaits promotion: why its canaries do not show that its target works; `None` if they do.
     pub fn canary_problem(self, instance: &Instance, rollout: &Rollout) -> Option<String> {
-        if self.state.flows.has_legacy_rollouts() {
-            return self.state.flows.legacy_canary_problem(instance, rollout);
+        if self.state.flows.nodes().has_legacy_rollouts() {
+            return self.state.flows.legacy().legacy_canary_problem(instance, rollout);
         }
         request::canary_problem(&self.state.flows, instance, rollout)
     }
@@ -115,8 +116,8 @@ impl<'a> Rollouts<'a> {
     pub fn stall_reason(self, instance: &Instance, now_ms: u64) -> Option<String> {
         let flows = &self.state.flows;
         let running = instance.active_rollout(Track::Spec);
-        if let Some(halted) = flows.halted_rollout(instance, Track::Spec).filter(|_| running.is_none()) {
-            flows.stragglers(instance).next()?;
+        if let Some(halted) = flows.catch_ups().halted_rollout(instance, Track::Spec).filter(|_| running.is_none()) {
+            flows.catch_ups().stragglers(instance).next()?;
             let reason = flows.failure_reason(halted).unwrap_or_else(|| "no reason was reported".to_owned());
             return Some(format!(
                 "version {} has failed on more workers than `max_failures` allows: {reason}",
@@ -124,7 +125,7 @@ impl<'a> Rollouts<'a> {
             ));
         }
         // A reboot or a short outage needs no operator.
-        let deadline_ms = running.or(flows.missed_rollout(instance, Track::Spec))?.options.deadline_ms;
+        let deadline_ms = running.or(flows.catch_ups().missed_rollout(instance, Track::Spec))?.options.deadline_ms;
         let lost = self.blocking_workers(instance);
         let overdue = lost.iter().find(|node| now_ms.saturating_sub(node.since_ms) >= deadline_ms)?;
         let more = if lost.len() > 1 { format!(" and {} more", lost.len() - 1) } else { String::new() };
@@ -145,7 +146,7 @@ impl<'a> Rollouts<'a> {
     /// for a fault come last.
     pub fn waits(self, instance: &Instance) -> Vec<(NodeId, Wait)> {
         let state = self.state;
-        if state.flows.has_legacy_rollouts() || instance.desired_state != DesiredInstanceState::Running {
+        if state.flows.nodes().has_legacy_rollouts() || instance.desired_state != DesiredInstanceState::Running {
             return Vec::new();
         }
         let mut obstacles = BTreeMap::new();
@@ -167,7 +168,7 @@ impl<'a> Rollouts<'a> {
         let is_unjudged = |(task, node): (&Task, &Node)| {
             node.is_disconnected() && task.turn_since(Track::Spec, 0).is_some_and(|turn| turn.result.is_none())
         };
-        if state.flows.has_legacy_rollouts() || !state.flows.placed_tasks(instance).any(is_unjudged) {
+        if state.flows.nodes().has_legacy_rollouts() || !state.flows.placed_tasks(instance).any(is_unjudged) {
             return Vec::new();
         }
         let survey = Survey::new(state, instance, Track::Spec, instance.active_rollout(Track::Spec));
@@ -178,8 +179,8 @@ impl<'a> Rollouts<'a> {
 
     /// Whether every connected worker has staged the running rollout's target, and waits for the window to open.
     pub fn is_waiting_for_window(self, instance: &Instance) -> bool {
-        if self.state.flows.has_legacy_rollouts() {
-            return self.state.flows.legacy_waits_for_window(instance);
+        if self.state.flows.nodes().has_legacy_rollouts() {
+            return self.state.flows.legacy().legacy_waits_for_window(instance);
         }
         let Some(rollout) = instance.running_rollout().filter(|rollout| instance.uses_window(rollout)) else {
             return false;

@@ -93,7 +93,7 @@ impl ServiceProvider<'_> {
 impl State {
     /// Whether any stored version of any app serves or uses a service.
     pub fn has_services(&self) -> bool {
-        let versions = self.flows.apps().flat_map(|app| app.versions.values());
+        let versions = self.flows.apps.iter().flat_map(|app| app.versions.values());
         let mut flows = versions.flat_map(|version| version.manifest.flows.values());
         flows.any(|flow| !flow.settings.serves.is_empty() || !flow.settings.uses.is_empty())
     }
@@ -104,12 +104,12 @@ impl State {
         if !self.has_services() {
             return names;
         }
-        for app in self.flows.apps() {
+        for app in self.flows.apps.iter() {
             let flows = app.newest().into_iter().flat_map(|version| version.manifest.flows.values());
             names.extend(flows.flat_map(|flow| flow.settings.serves.keys()).map(|name| full_name(&app.name, name)));
         }
         let mut seen = BTreeSet::new();
-        for task in self.flows.tasks().filter(|task| task.assigned) {
+        for task in self.flows.tasks.iter().filter(|task| task.assigned) {
             if seen.insert((&task.instance, task.running_version()))
                 && let Some(settings) = self.running_settings(task)
             {
@@ -130,22 +130,22 @@ impl State {
     /// The assigned tasks that serve a service, ready or not, in instance order.
     pub fn service_providers(&self, service: &str) -> Vec<ServiceProvider<'_>> {
         let Some((app, name)) = split_name(service) else { return Vec::new() };
-        let instances = self.flows.instances().filter(|instance| instance.app == app);
-        let tasks = instances.flat_map(|instance| self.flows.tasks_of_instance(&instance.name));
+        let instances = self.flows.instances.iter().filter(|instance| instance.app == app);
+        let tasks = instances.flat_map(|instance| self.flows.tasks.of_instance(&instance.name));
         tasks.filter(|task| task.assigned).filter_map(|task| self.provider(task, name)).collect()
     }
 
     /// The assigned tasks that use a service, in instance order. A task appears once for each of its `uses` entries.
     pub fn service_users(&self, service: &str) -> Vec<ServiceUser<'_>> {
         let is_user = |app: &str| {
-            let versions = self.flows.app(app).into_iter().flat_map(|app| app.versions.values());
+            let versions = self.flows.apps.get(app).into_iter().flat_map(|app| app.versions.values());
             let flows = versions.flat_map(|version| version.manifest.flows.values());
             flows.flat_map(|flow| flow.settings.uses.values()).any(|upstream| upstream.service == service)
         };
-        let instances = self.flows.instances().filter(|instance| is_user(&instance.app));
+        let instances = self.flows.instances.iter().filter(|instance| is_user(&instance.app));
         let mut users = Vec::new();
         for task in
-            instances.flat_map(|instance| self.flows.tasks_of_instance(&instance.name)).filter(|task| task.assigned)
+            instances.flat_map(|instance| self.flows.tasks.of_instance(&instance.name)).filter(|task| task.assigned)
         {
             let (Some(node), Some(settings)) = (self.nodes().node(task.node), self.running_settings(task)) else {
                 continue;
@@ -201,20 +201,21 @@ impl State {
         let ports = move |version: &'a AppVersion| {
             version.manifest.flows.values().filter_map(move |flow| flow.settings.serves.get(name))
         };
-        let mut versions = self.flows.app(app).into_iter().flat_map(|app| app.versions.values().rev().enumerate());
+        let mut versions = self.flows.apps.get(app).into_iter().flat_map(|app| app.versions.values().rev().enumerate());
         let last = versions.find(|(_, version)| ports(version).next().is_some());
         let current = last.filter(|(newer, _)| *newer == 0 || self.has_frozen_provider(app, name));
         current.into_iter().flat_map(move |(_, version)| ports(version))
     }
 
     fn has_frozen_provider(&self, app: &str, name: &str) -> bool {
-        self.flows.instances().filter(|instance| instance.app == app && instance.may_have_frozen_tasks()).any(
+        self.flows.instances.iter().filter(|instance| instance.app == app && instance.may_have_frozen_tasks()).any(
             |instance| {
                 let serves = |task: &&Task| self.running_settings(task).is_some_and(|it| it.serves.contains_key(name));
                 self.flows
-                    .assigned_tasks(instance)
+                    .tasks
+                    .assigned(instance)
                     .filter(serves)
-                    .any(|task| self.flows.frozen_version(instance, task).is_some())
+                    .any(|task| self.flows.rights().frozen_version(instance, task).is_some())
             },
         )
     }
@@ -231,7 +232,7 @@ impl State {
         // The last status counts even if it belongs to an earlier revision, whose process serves until the switch.
         let status = task.status.as_ref();
         let state = status.map_or_else(|| task.state(), |status| status.state);
-        let desired_state = self.flows.instance(&task.instance).map(|instance| instance.desired_state);
+        let desired_state = self.flows.instances.get(&task.instance).map(|instance| instance.desired_state);
         if node.is_disconnected() {
             Some(NotReady::Disconnected)
         } else if node.desired_state == DesiredNodeState::Drained
@@ -263,7 +264,7 @@ impl State {
 
     fn settings_in(&self, task: &Task, version: u32) -> Option<&TaskSettings> {
         // A stopping task can outlive its instance, whose name another app may have taken.
-        let instance = self.flows.instance(&task.instance).filter(|instance| instance.app == task.app)?;
-        Some(&self.flows.flow_of(instance, version)?.1.settings)
+        let instance = self.flows.instances.get(&task.instance).filter(|instance| instance.app == task.app)?;
+        Some(&self.flows.apps.flow_of(instance, version)?.1.settings)
     }
 }

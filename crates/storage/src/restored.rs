@@ -65,12 +65,12 @@ impl RestoreReview {
             role: credential.role,
             secrets: credential.valid_secrets().map(|secret| secret.number).collect(),
         });
-        let held = state.flows().instances().filter(|instance| instance.adopt_after.is_some());
+        let held = state.flows().instances().iter().filter(|instance| instance.adopt_after.is_some());
         Self {
             tokens: tokens.map(|token| ValidToken { name: token.name.clone(), scope: token.scope }).collect(),
             credentials: credentials.collect(),
             held_instances: held.map(|instance| instance.name.clone()).collect(),
-            protects_exclusive_tasks: state.flows().is_waiting_for_old_leases(),
+            protects_exclusive_tasks: state.flows().nodes().is_waiting_for_old_leases(),
             has_ticket_key: state.auth().ticket_key().is_some(),
             secrets_without_key: secrets.map(|record| record.secret.to_string()).collect(),
             webhooks_without_key: webhooks.map(|webhook| webhook.name.clone()).collect(),

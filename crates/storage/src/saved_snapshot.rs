@@ -81,7 +81,7 @@ impl Contents {
             cluster_id: cluster.id,
             counts: state.counts(),
             kv_revision: state.kv_revision(),
-            archives: state.flows().blobs().into_iter().collect(),
+            archives: state.flows().apps().blobs().into_iter().collect(),
         })
     }
 

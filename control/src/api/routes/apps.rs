@@ -76,14 +76,14 @@ fn parse_details(DeployQuery { commit, dirty, note, mounts }: DeployQuery) -> Re
 }
 
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<App>, Problem> {
-    Ok(api.read(input.query.consistency).await?.flows().apps().filter_map(views::apps::app).collect())
+    Ok(api.read(input.query.consistency).await?.flows().apps().iter().filter_map(views::apps::app).collect())
 }
 
 /// Describes an app. A missing archive costs only the list of files, because starting a flow needs the rest.
 async fn show(api: Api, Input { path: [app], query, parts, .. }: Input<1, ReadQuery>) -> Result<AppDetails, Problem> {
     let state = api.read(query.consistency).await?;
-    let mut details = state.flows().app(&app).and_then(views::apps::details).ok_or_else(|| not_found(&app))?;
-    let newest = state.flows().app(&app).and_then(|app| app.newest()).cloned().ok_or_else(|| not_found(&app))?;
+    let mut details = state.flows().apps().get(&app).and_then(views::apps::details).ok_or_else(|| not_found(&app))?;
+    let newest = state.flows().apps().get(&app).and_then(|app| app.newest()).cloned().ok_or_else(|| not_found(&app))?;
     drop(state);
     if parts.headers.get_all("prefer").iter().any(|preference| preference == "return=minimal") {
         return Ok(details);
@@ -117,10 +117,10 @@ async fn remove(api: Api, input: Input<1, RemoveAppQuery>) -> Result<AppRemoved,
         response.data = Some(RemovedData::Purged);
         response.workers_pending = Some(announce_removal(&api, &state, &app, caller).await);
     } else {
-        state.flows().app(&app).ok_or_else(|| not_found(&app))?;
+        state.flows().apps().get(&app).ok_or_else(|| not_found(&app))?;
         api.group.propose_one(Command::RemoveApp { app }).await?;
         response.data = Some(RemovedData::SetAside);
-        response.retention_days = state.flows().tracks_data().then_some(RETENTION_DAYS);
+        response.retention_days = state.flows().nodes().tracks_data().then_some(RETENTION_DAYS);
         response.data_warning = expiry_warning(state.nodes().workers());
     }
     Ok(response)
@@ -134,10 +134,10 @@ fn not_found(app: &str) -> Failure {
 /// Returns a warning for each consumer group of an app that keeps a topic from dropping records. The groups outlive the
 /// app, so that it resumes where it stopped if it is deployed again.
 fn abandoned_group_warnings(state: &State, app: &str) -> Vec<String> {
-    let versions = state.flows().app(app).into_iter().flat_map(|app| app.versions.values());
+    let versions = state.flows().apps().get(app).into_iter().flat_map(|app| app.versions.values());
     let declared: BTreeSet<&String> =
         versions.flat_map(|version| version.manifest.flows.values()).flat_map(|flow| &flow.topics).collect();
-    let is_own_instance = |name: &str| state.flows().instance(name).map(|instance| instance.app == app);
+    let is_own_instance = |name: &str| state.flows().instances().get(name).map(|instance| instance.app == app);
     // A group is named after an instance, or after one of its tasks: `INSTANCE-SHORTID`.
     let is_own_group = |group: &&str| {
         let of_task = || is_own_instance(group.rsplit_once('-').filter(|(_, id)| id.parse::<u32>().is_ok())?.0);

@@ -88,7 +88,7 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         state.check_command(&Command::StartInstance(spec.clone()))?;
         let before = state;
         let state = before.dry_run_start(&spec, now_ms())?;
-        let planned = state.flows().find_instance(&instance)?;
+        let planned = state.flows().instances().find(&instance)?;
         warnings.extend(state.flows().min_ready_warning(None, planned, &[]));
         warnings.extend(defaults::describe_start(&before, &state, &instance));
         let described = Instance { dry_run: true, ..views::instances::instance(&api, &state, planned) };
@@ -161,7 +161,7 @@ async fn describe_after_commit(api: &Context, instance: &str) -> Result<Instance
         Failure { message, outcome: Outcome::Done, ..failure }
     })?;
     let state = api.group.state();
-    Ok(views::instances::instance(api, &state, state.flows().find_instance(instance)?))
+    Ok(views::instances::instance(api, &state, state.flows().instances().find(instance)?))
 }
 
 /// Returns the default instance name. It includes the app, because two apps may have flows with the same name.
@@ -174,7 +174,8 @@ async fn list(api: Api, input: Input<0, InstanceQuery>) -> Result<Reply<Json<Vec
     let InstanceQuery { instance, brief, limit, after, consistency } = input.query;
     let cluster = api.read(consistency).await?;
     let state = site.view(Arc::clone(&cluster));
-    let matching = state.flows().instances().filter(|each| instance.as_ref().is_none_or(|name| each.name == *name));
+    let matching =
+        state.flows().instances().iter().filter(|each| instance.as_ref().is_none_or(|name| each.name == *name));
     let describe = |each| {
         let described =
             if brief { views::instances::brief(&state, each) } else { views::instances::instance(&api, &state, each) };
@@ -194,14 +195,14 @@ async fn summary(api: Api, input: Input<0, InstanceSummaryQuery>) -> Result<Summ
         Some(_) => return Err(Problem::invalid("by: expected `state`, `app` or `upgrade`")),
     };
     let state = site.view(api.read(query.consistency).await?);
-    Ok(state.flows().instances().map(|each| group_key(&state, each)).collect())
+    Ok(state.flows().instances().iter().map(|each| group_key(&state, each)).collect())
 }
 
 /// Returns an instance's group for `by=upgrade`: the state of its latest rollout, or `degraded` if no rollout is
 /// unfinished and yet a change has left tasks behind.
 fn rollout_group(state: &State, instance: &longshore_state::Instance) -> String {
     let is_degraded =
-        || state.flows().tasks_of_instance(&instance.name).any(|task| changes::is_left_behind(state, task));
+        || state.flows().tasks().of_instance(&instance.name).any(|task| changes::is_left_behind(state, task));
     match instance.latest_rollout().filter(|_| !instance.is_stopped()).map(rollout_state) {
         None | Some(RolloutState::Complete) if is_degraded() => "degraded".to_owned(),
         None => "none".to_owned(),
@@ -217,7 +218,7 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<Instance, Problem>
     Ok(views::instances::redact_for_site(
         &site,
         &cluster,
-        views::instances::instance(&api, &state, state.flows().find_instance(&name)?),
+        views::instances::instance(&api, &state, state.flows().instances().find(&name)?),
     ))
 }
 
@@ -234,7 +235,7 @@ async fn stop(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Resu
     let data_warning = {
         let state = api.group.state();
         let started_tasks =
-            state.flows().tasks_of_instance(&name).filter(|task| task.current_status().is_some() || task.is_done());
+            state.flows().tasks().of_instance(&name).filter(|task| task.current_status().is_some() || task.is_done());
         expiry_warning(started_tasks.filter_map(|task| state.nodes().node(task.node)))
     };
     Ok(InstanceStopped { instance: set_desired_state(&api, &name, DesiredInstanceState::Stopped).await?, data_warning })

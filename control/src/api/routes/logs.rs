@@ -59,7 +59,7 @@ async fn instance_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Line
     let selection = parse_selection(&api, (&query, &site), &instance, None)?;
     let not_found =
         || Failure::new(Code::NotFound, format!("there is no instance '{instance}'; see `longshore flow list`"));
-    state.flows().instance(&instance).ok_or_else(not_found)?;
+    state.flows().instances().get(&instance).ok_or_else(not_found)?;
     let state = site.view(state);
     if let Some(selector) = &selection.selector
         && selection.workers(&state).is_empty()
@@ -67,11 +67,11 @@ async fn instance_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Line
         return Err(selector.no_match_error().into());
     }
     let name_width =
-        state.flows().tasks_of_instance(&instance).map(|task| state.nodes().node_name(task.node).len()).max();
+        state.flows().tasks().of_instance(&instance).map(|task| state.nodes().node_name(task.node).len()).max();
     let mut reader = api.logs.read(&caller, selection)?;
     let mut first_items = Vec::new();
     // If the instance has no task at this site, it is visible only if an earlier task left a log there.
-    if state.flows().instance(&instance).is_none() {
+    if state.flows().instances().get(&instance).is_none() {
         first_items = reader.step().await?.unwrap_or_default();
         if !reader.has_found_log() {
             return Err(not_found().into());

@@ -54,7 +54,7 @@ async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nod
     let describe = |node: &Node| nodes::Node {
         stranded: state.is_drained(node).then(|| shortages.for_worker(node).into_iter().map(stranded).collect()),
         stop_timeout_ms: (node.desired_state == DesiredNodeState::Drained)
-            .then(|| state.flows().longest_stop_timeout(node.id))
+            .then(|| state.flows().deployments().longest_stop_timeout(node.id))
             .flatten(),
         machine: machines.get(&node.id).map(views::nodes::machine),
         problem: scan.as_ref().and_then(|scan| scan.worst_of_node(node)).map(status::describe_worst),

@@ -162,7 +162,7 @@ impl WorkerCall<'_> {
             handler::NODE => return Ok(build(handler::NODE, body, timeout)),
             _ => {}
         }
-        let app_version = state.flows().version_for_request(app, name).ok_or_else(|| {
+        let app_version = state.flows().catalog().version_for_request(app, name).ok_or_else(|| {
             let message = match site.selector() {
                 Some(site) => {
                     format!("no app '{app}' has a task on the nodes that match `{site}`; see `longshore flow list`")
@@ -186,7 +186,7 @@ impl WorkerCall<'_> {
             // it.
             entry: handler.map(|handler| handler.entry.clone()).unwrap_or_default(),
             declared: handler.is_some(),
-            app_removed: state.flows().last_removal(app),
+            app_removed: state.flows().nodes().last_removal(app),
             task,
             body,
         };

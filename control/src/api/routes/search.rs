@@ -62,16 +62,18 @@ fn matching_instances(search: &Search, state: &State) -> Vec<InstanceMatch> {
     state
         .flows()
         .instances()
+        .iter()
         .filter(|each| search.matches(&[&each.name, &each.app, &each.flow]))
         .map(|each| InstanceMatch { instance: each.name.clone(), app: each.app.clone(), flow: each.flow.clone() })
         .collect()
 }
 
 fn matching_apps(search: &Search, state: &State) -> Vec<AppMatch> {
-    let instance_count = |app: &str| state.flows().instances().filter(|instance| instance.app == app).count();
+    let instance_count = |app: &str| state.flows().instances().iter().filter(|instance| instance.app == app).count();
     state
         .flows()
         .apps()
+        .iter()
         .filter(|app| search.matches(&[&app.name]))
         .map(|app| AppMatch { name: app.name.clone(), instances: instance_count(&app.name) })
         .collect()

@@ -31,7 +31,7 @@ async fn open_in_task(api: Api, input: Input<1>) -> Result<Reply<Raw>, Problem> 
     let state = site.view(api.read_best_effort().await);
     let task = state.nodes().resolve_task(&input.path[0])?;
     if state.flows().task(&task).is_none()
-        && let Some(example) = state.flows().tasks_of_instance(task.as_str()).next()
+        && let Some(example) = state.flows().tasks().of_instance(task.as_str()).next()
     {
         let message = format!(
             "'{task}' is an instance; name one of its tasks, such as '{}': see `longshore flow show {task}`",

@@ -55,7 +55,7 @@ async fn measure(api: Api, input: Input<0, UsageQuery>) -> Result<UsageReport, P
 /// Returns the tasks that the query selects, sorted by instance and worker.
 fn select<'a>(state: &'a State, query: &UsageQuery) -> Result<Vec<&'a Task>, Problem> {
     if let Some(instance) = &query.instance {
-        state.flows().find_instance(instance)?;
+        state.flows().instances().find(instance)?;
     }
     let mut tasks: Vec<&Task> =
         filter_by_instance_and_node(state, query.instance.clone(), query.node.clone())?.collect();

@@ -49,9 +49,10 @@ pub(crate) fn is_up_to_date(state: &State, task: &Task) -> bool {
 
 /// Whether a change has failed on a task, or the task has an old secret value that no running rollout is replacing.
 pub(crate) fn is_left_behind(state: &State, task: &Task) -> bool {
-    let secret_rollout = state.flows().instance(&task.instance).and_then(|instance| instance.secret_rollout.as_ref());
+    let secret_rollout =
+        state.flows().instances().get(&task.instance).and_then(|instance| instance.secret_rollout.as_ref());
     let is_replacing_secrets = secret_rollout.is_some_and(|secrets| secrets.rollout.state == RolloutState::Running);
-    state.flows().change_failure(task).is_some()
+    state.flows().verdicts().change_failure(task).is_some()
         || (!is_replacing_secrets && !state.flows().resolver().outdated_secrets(task).is_empty())
 }
 
@@ -67,12 +68,12 @@ fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
     let secrets = plan.secrets.into_iter();
     let separated = plan.separated.into_iter();
     let images = |version| {
-        let instance = state.flows().instance(&plan.instance)?;
-        state.flows().version_details(&instance.app, version)?.images.get(&instance.flow)
+        let instance = state.flows().instances().get(&plan.instance)?;
+        state.flows().apps().version_details(&instance.app, version)?.images.get(&instance.flow)
     };
-    let sites = |version| state.flows().site_digests(state.flows().instance(&plan.instance)?, version);
+    let sites = |version| state.flows().site_dirs().digests(state.flows().instances().get(&plan.instance)?, version);
     let has_yet_to_start =
-        |node: &NodeId| state.flows().task_at(&plan.instance, *node).is_some_and(Task::has_yet_to_start);
+        |node: &NodeId| state.flows().tasks().at(&plan.instance, *node).is_some_and(Task::has_yet_to_start);
     let (first_starts, restarts): (Vec<_>, Vec<_>) = plan.restart.into_iter().partition(has_yet_to_start);
     api::InstancePlan {
         images: changed_keys(images(plan.from_version), images(plan.to_version)),

@@ -21,7 +21,7 @@ pub(crate) struct Totals<'a> {
 impl<'a> Totals<'a> {
     pub(crate) fn new(state: &'a State, instance: &Instance, now_ms: u64) -> Self {
         let mut totals = Self { losses: instance.losses_of_removed_tasks().clone(), ..Self::default() };
-        for task in state.flows().tasks_of_instance(&instance.name).filter(|task| may_have_data(state, task)) {
+        for task in state.flows().tasks().of_instance(&instance.name).filter(|task| may_have_data(state, task)) {
             let worker = state.nodes().node(task.node).map(|node| state.nodes().node_state(node));
             if let Some(tasks::Blockage { since, .. }) = blockage::of_task(state, task, worker, now_ms) {
                 totals.blocked += 1;
@@ -29,7 +29,7 @@ impl<'a> Totals<'a> {
                     totals.longest_blocked = Some((task, since));
                 }
             }
-            let Backlog { bytes, lag } = state.flows().backlog(task, worker, now_ms);
+            let Backlog { bytes, lag } = state.flows().task_views().backlog(task, worker, now_ms);
             totals.backlog.bytes = totals.backlog.bytes.saturating_add(bytes);
             totals.backlog.lag = totals.backlog.lag.saturating_add(lag);
             totals.losses.merge(&task.losses());

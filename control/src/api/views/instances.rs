@@ -25,14 +25,14 @@ const MAX_LISTED_GROUPS: usize = 100;
 /// Describes an instance, including its tasks.
 pub(crate) fn instance(context: &Context, state: &State, instance: &Instance) -> api::Instance {
     scan(|| {
-        let tasks = tasks::sorted(state, state.flows().tasks_of_instance(&instance.name));
+        let tasks = tasks::sorted(state, state.flows().tasks().of_instance(&instance.name));
         let tasks = tasks.map(|task| tasks::describe(context, state, task)).collect();
         api::Instance { tasks, convergence: Some(convergence(context, state, instance)), ..brief(state, instance) }
     })
 }
 
 fn convergence(context: &Context, state: &State, instance: &Instance) -> api::Convergence {
-    let workers = state.flows().tasks_of_instance(&instance.name).filter_map(|task| state.nodes().node(task.node));
+    let workers = state.flows().tasks().of_instance(&instance.name).filter_map(|task| state.nodes().node(task.node));
     let inputs = Inputs {
         now_ms: now_ms(),
         worker_states: workers.filter_map(|node| Some((node.id, context.node_state(state, node)?))).collect(),
@@ -49,16 +49,16 @@ pub(crate) fn brief(state: &State, instance: &Instance) -> api::Instance {
         instance: instance.name.clone(),
         app: instance.app.clone(),
         version: instance.version,
-        source: state.flows().version_details(&instance.app, instance.version).and_then(version_source),
+        source: state.flows().apps().version_details(&instance.app, instance.version).and_then(version_source),
         flow: instance.flow.clone(),
         on: instance.on.describe(instance.topic.as_deref()),
         per: instance.per.clone(),
-        reserve: reservation(state.flows().declared_reservation(instance, instance.version)),
+        reserve: reservation(state.flows().apps().declared_reservation(instance, instance.version)),
         selector: instance.selector.clone(),
-        args: state.flows().args_of(instance),
+        args: state.flows().apps().args_of(instance),
         when_lost: enums::when_lost(instance.when_lost),
         lease_ms: (instance.when_lost == WhenLost::Replace).then_some(instance.lease.term_ms()),
-        data: Some(enums::data_policy(state.flows().data_policy(instance))),
+        data: Some(enums::data_policy(state.flows().apps().data_policy(instance))),
         previous_version: instance.previous,
         revision: instance.spec_revision(),
         specification: Some(instance.spec()),
@@ -82,7 +82,7 @@ pub(crate) fn brief(state: &State, instance: &Instance) -> api::Instance {
         window: instance.window.clone().map(options::describe_window),
         rollback: safety::rollback_preview(state, instance),
         outdated_secrets: safety::outdated_secrets(state, instance),
-        claimable_secrets: state.flows().claimable_secrets(instance),
+        claimable_secrets: state.flows().resolver().claimable_secrets(instance),
         failed_changes: safety::failed_changes(state, instance),
         delivery: delivery::Totals::new(state, instance, now_ms()).describe(state, now_ms()),
         unprotected: safety::unprotected_workers(state, instance),
@@ -94,7 +94,7 @@ pub(crate) fn brief(state: &State, instance: &Instance) -> api::Instance {
         reason: unplaced.map(|unplaced| unplaced.reason),
         runtime: state.runtime_of(instance).cloned(),
         skipped: state.skipped_workers(instance).into_iter().map(|(reason, nodes)| skipped(reason, &nodes)).collect(),
-        version_warning: state.flows().version_warning(instance).map(enums::version_warning),
+        version_warning: state.flows().apps().version_warning(instance).map(enums::version_warning),
         wanted: enums::instance_state(instance.desired_state),
         convergence: None,
         started: instance.started_ms,
@@ -158,7 +158,7 @@ fn pending_groups<'a>(groups: impl Iterator<Item = &'a UnplacedGroup>) -> Vec<ap
 /// The pending label values of a site's own workers. A token may cover only part of a group, so they are computed from
 /// the whole `cluster`, and the messages, which may name other workers, are replaced by their codes.
 fn pending_groups_of_site(site: &Site, cluster: &State, name: &str) -> Option<Vec<api::PendingGroup>> {
-    let instance = cluster.flows().instance(name)?;
+    let instance = cluster.flows().instances().get(name)?;
     let label = instance.per.as_ref()?;
     let unplaced = cluster.unplaced(instance, now_ms())?;
     let workers = cluster.nodes().workers().filter(|node| site.contains(cluster, node.id));
@@ -187,7 +187,7 @@ pub(crate) fn specification(state: &State, instance: &Instance, number: u32) -> 
         selector: spec.selector,
         when_lost: enums::when_lost(spec.when_lost),
         secrets: spec.secrets,
-        failed: state.flows().has_spec_failed(instance, number),
+        failed: state.flows().catch_ups().has_spec_failed(instance, number),
     }
 }
 

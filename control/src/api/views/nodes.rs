@@ -14,7 +14,7 @@ pub(crate) const MAX_LISTED: usize = 10;
 
 /// `state` must be unfiltered: a site's view lacks the instances that have no task there yet.
 pub(crate) fn missing_data(state: &State, node: &Node) -> Vec<String> {
-    state.flows().missing_data(node.id).into_iter().map(str::to_owned).collect()
+    state.flows().data().missing_data(node.id).into_iter().map(str::to_owned).collect()
 }
 
 impl Context {
@@ -87,7 +87,7 @@ impl Context {
             addresses: node.addresses.iter().map(ToString::to_string).collect(),
             clone: clone.map(|clone| CloneAlarm { boot: clone.boot.to_string(), address: clone.remote.clone() }),
             rtt_ms: rtt,
-            tasks: state.flows().tasks_on(node.id).filter(|task| !task.is_done()).count(),
+            tasks: state.flows().tasks().on(node.id).filter(|task| !task.is_done()).count(),
             runtimes: node.runtimes.to_vec(),
             version: node.version().to_owned(),
             build: node.build().map(str::to_owned),
@@ -105,7 +105,7 @@ impl Context {
 
 /// The ids of the failed jobs that a drain of this worker would run again.
 pub(crate) fn failed_jobs(state: &State, node: &Node) -> Vec<String> {
-    state.flows().failed_jobs_on(node.id).map(ToString::to_string).collect()
+    state.flows().ended_jobs().failed_on(node.id).map(ToString::to_string).collect()
 }
 
 /// Returns the node's role as the API's type.

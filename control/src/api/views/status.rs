@@ -66,7 +66,7 @@ impl<'a> Viewer<'a> {
         let down = if inputs.quorum { "not_connected" } else { "unknown" };
         let controls =
             inputs.controls.iter().map(|id| if inputs.is_control_connected(*id) { "connected" } else { down });
-        let tasks = inputs.state.flows().tasks().zip(&self.scan.task_states);
+        let tasks = inputs.state.flows().tasks().iter().zip(&self.scan.task_states);
         let tasks = Vec::from_iter(tasks.filter(|(task, _)| self.workers.contains_key(&task.node)));
         let (mut affected_workers, mut affected_tasks) = (Affected::default(), Affected::default());
         for (worker, worst) in self.workers.values().filter_map(|node| Some((node.id, self.scan.worst_of_node(node)?)))

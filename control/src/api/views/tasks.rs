@@ -20,7 +20,7 @@ pub(crate) fn filter_by_instance_and_node(
     node: Option<String>,
 ) -> Result<impl Iterator<Item = &Task>, Failure> {
     let node = node.map(|node| state.nodes().find_node(&node).map(|node| node.id)).transpose()?;
-    Ok(state.flows().tasks().filter(move |task| {
+    Ok(state.flows().tasks().iter().filter(move |task| {
         node.is_none_or(|node| task.node == node) && instance.as_ref().is_none_or(|instance| task.instance == *instance)
     }))
 }
@@ -28,7 +28,7 @@ pub(crate) fn filter_by_instance_and_node(
 /// Returns the state to report for a task, taking into account whether its worker is connected.
 pub(crate) fn effective_state(api: &Context, state: &State, task: &Task) -> TaskState {
     let node_state = state.nodes().node(task.node).and_then(|node| api.node_state(state, node));
-    state.flows().task_view(task, node_state, now_ms()).state
+    state.flows().task_views().of(task, node_state, now_ms()).state
 }
 
 /// Sorts tasks by instance and worker name.
@@ -42,10 +42,10 @@ pub(crate) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
     let node = state.nodes().node(task.node);
     let node_state = node.and_then(|node| api.node_state(state, node));
     let status = task.current_status();
-    let view = state.flows().task_view(task, node_state, now_ms());
+    let view = state.flows().task_views().of(task, node_state, now_ms());
     let outdated = state.flows().resolver().outdated_secrets(task);
     let blocked = blockage::of_task(state, task, node_state, now_ms());
-    let backlog = state.flows().backlog(task, node_state, now_ms());
+    let backlog = state.flows().task_views().backlog(task, node_state, now_ms());
     let losses = task.losses();
     let waiting = match status {
         Some(status) => status.deployment.as_ref().and_then(|deployment| deployment.waiting),
@@ -66,7 +66,9 @@ pub(crate) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         reason: view.reason.or_else(|| blocked.as_ref().map(|blocked| format!("blocked: {}", blocked.cause))),
         problem: None,
         waiting: waiting.map(enums::wait_reason),
-        frozen: node.zip(state.flows().instance(&task.instance)).is_some_and(|(node, it)| it.freeze().matches(node)),
+        frozen: node
+            .zip(state.flows().instances().get(&task.instance))
+            .is_some_and(|(node, it)| it.freeze().matches(node)),
         data_note: task.data_note.clone().or_else(|| Some(task.reported_data_note()?.text.to_string())),
         hand_run: task.is_hand_run(),
         restarts: status.map_or(0, |status| status.restarts),
@@ -88,11 +90,11 @@ pub(crate) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         drop_cause: losses.cause.map(|cause| cause.to_string()),
         schedule: describe_schedule(state, task),
         version: task.running_version(),
-        source: state.flows().version_details(&task.app, task.running_version()).and_then(version_source),
+        source: state.flows().apps().version_details(&task.app, task.running_version()).and_then(version_source),
         wanted_version: Some(task.version),
         specification: Some(task.spec()),
         change: task.change().map(describe_change),
-        change_failure: state.flows().change_failure(task),
+        change_failure: state.flows().verdicts().change_failure(task),
         verdict: Some(verdict(state, task, view.state, view.since_ms)),
         rollout_stage: state.rollouts().stage(task).map(enums::rollout_stage),
         withdrawn_version: task.withdrawn_version(),
@@ -133,7 +135,7 @@ fn describe_change(change: &Change) -> TaskChange {
 
 /// Describes the runs of a scheduled task. Returns `None` if the task has no schedule.
 fn describe_schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
-    let schedule = state.flows().schedule_of(task)?;
+    let schedule = state.flows().catalog().schedule_of(task)?;
     let status = task.schedule_status().cloned().unwrap_or_default();
     let run = |result: RunResult| TaskRun {
         tick: result.tick_ms,
@@ -158,7 +160,7 @@ fn describe_schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
 /// `shown` is the task's displayed state, which it has had since `since_ms`.
 fn verdict(state: &State, task: &Task, shown: TaskState, since_ms: Option<u64>) -> tasks::Verdict {
     let age_ms = since_ms.map_or(0, |since_ms| now_ms().abs_diff(since_ms));
-    match state.flows().verdict_after(task, age_ms) {
+    match state.flows().verdicts().after(task, age_ms) {
         _ if matches!(shown, TaskState::Lost | TaskState::Unknown) && shown != task.state() => tasks::Verdict::Lost,
         // The last report is about an earlier attempt.
         _ if task.current_status().is_none() && shown != TaskState::Running => tasks::Verdict::Pending,

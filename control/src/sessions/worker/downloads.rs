@@ -16,7 +16,7 @@ impl WorkerSession {
         let state = context.attacher.group.state();
         let is_queued = state.queue().has_file(self.peer.node, content.digest);
         let is_archive = !context.files.can_serve(content)
-            && state.flows().archive_version(self.peer.node, content.digest).is_some();
+            && state.flows().archives().version(self.peer.node, content.digest).is_some();
         drop(state);
         if !is_queued {
             if !is_archive {
@@ -35,7 +35,7 @@ impl WorkerSession {
         let context = &self.context;
         let digest = request.content.digest;
         let transfer = async {
-            if context.attacher.group.state().flows().archive_version(self.peer.node, digest).is_none() {
+            if context.attacher.group.state().flows().archives().version(self.peer.node, digest).is_none() {
                 return context.files.send_delta(request, &mut stream).await;
             }
             self.authorize_archive(digest).await?;
@@ -58,7 +58,7 @@ impl WorkerSession {
 
     async fn authorize_archive(&self, digest: Digest) -> Result<(), Failure> {
         let group = &self.context.attacher.group;
-        let is_allowed = || group.state().flows().may_download(self.peer.node, digest);
+        let is_allowed = || group.state().flows().archives().may_download(self.peer.node, digest);
         if !is_allowed() {
             // This node may only be behind.
             group.read_index().await?;

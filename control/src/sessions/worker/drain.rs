@@ -14,7 +14,7 @@ use longshore_wire::{Failure, NodeId, encode};
 pub(super) async fn start(group: &Group, worker: NodeId, Drain { grace_ms }: Drain) -> Result<Bytes, Failure> {
     let command = Command::SetDesiredState { nodes: vec![worker], desired: DesiredNodeState::Drained, grace_ms };
     let caller = format!("worker:{}", group.state().nodes().node_name(worker));
-    let failed_jobs: Vec<_> = group.state().flows().failed_jobs_on(worker).cloned().collect();
+    let failed_jobs: Vec<_> = group.state().flows().ended_jobs().failed_on(worker).cloned().collect();
     with_actor(caller, group.propose_one(command)).await.0?;
     Ok(if failed_jobs.is_empty() { Bytes::new() } else { encode(&failed_jobs).into() })
 }

@@ -51,7 +51,7 @@ impl WorkerSession {
     /// Passes a report to the proxy.
     fn report(&self, report: Report) -> Result<Bytes, Failure> {
         let group = &self.context.attacher.group;
-        let relevant = group.state().flows().trim_report(self.peer.node, report.clone());
+        let relevant = group.state().flows().report_filter().trim(self.peer.node, report.clone());
         let is_unfiltered = relevant == report;
         let number = self
             .attached_connection()?

@@ -224,7 +224,7 @@ impl Actor {
     fn send_labels(&mut self, state: &State, view: &ConnectionView) {
         let (Some(attached), Some(node)) = (&view.attached, state.nodes().node(self.worker())) else { return };
         let is_withheld =
-            || view.report.as_ref().is_some_and(|it| state.flows().must_withhold_labels(node.id, &it.tasks));
+            || view.report.as_ref().is_some_and(|it| state.flows().grouping().must_withhold_labels(node.id, &it.tasks));
         let is_strict = state.nodes().is_strict() && attached.level >= IDENTITY;
         let class = if is_strict { class::STRICT_LABELS } else { class::LABELS };
         let current = Some((class, Arc::clone(&node.set_labels)));
@@ -273,12 +273,12 @@ impl Actor {
     fn report_status(&mut self, state: &State, view: &ConnectionView, epoch: Epoch) -> Option<Instant> {
         let record = state.nodes().node(self.worker())?;
         let grace_deadline =
-            report::grace_deadline(view, self.options().attach_grace, state.flows().shortest_lease(record.id));
+            report::grace_deadline(view, self.options().attach_grace, state.flows().tasks().shortest_lease(record.id));
         let in_grace = grace_deadline > Instant::now();
         // Report the end of its tasks first, so that no listing shows a stopped worker with a task.
         let is_premature = |status: &report::ConnectionStatus| {
             (record.state, status.state) == (NodeState::Stopping, NodeState::Stopped)
-                && state.flows().tasks_on(record.id).any(|task| !task.assigned)
+                && state.flows().tasks().on(record.id).any(|task| !task.assigned)
         };
         if let Some(status) =
             report::changed_status(record, epoch, view, in_grace).filter(|status| !is_premature(status))
@@ -301,7 +301,7 @@ impl Actor {
     /// Proposes the task statuses in the worker's last report, if they differ from the state.
     fn report_tasks(&mut self, state: &State, view: &ConnectionView, epoch: Epoch) {
         let (Some(_), Some(report)) = (&view.attached, &view.report) else { return };
-        let mut ended = state.flows().ended_tasks(self.worker(), &report.tasks);
+        let mut ended = state.flows().tasks().ended_on(self.worker(), &report.tasks);
         let is_conclusive =
             |task: &TaskId| view.has_reported || state.flows().task(task).is_some_and(|task| !task.exclusive);
         ended.retain(|(task, _)| is_conclusive(task) && !self.is_start_pending(task));

@@ -63,7 +63,7 @@ impl Proxies {
 
     /// Serves `blob.get`, with which a 0.1.0 worker downloads the archive for a request.
     pub(crate) async fn send_whole_archive(&self, worker: NodeId, digest: Digest, stream: Stream) {
-        let required_level = self.state().flows().archive_level(worker, digest);
+        let required_level = self.state().flows().archives().level_of(worker, digest);
         if self.attached(worker).is_some_and(|attached| attached.level < required_level) {
             let message = format!("upgrade this worker: the app needs feature level {required_level}");
             return stream.reset(Failure::new(Code::Unsupported, message));
@@ -132,7 +132,7 @@ impl Proxies {
 /// Returns those of the worker's archives that are versions of the requested app, the nearest version first.
 fn rank_bases(state: &State, request: &DeltaGet) -> Vec<Digest> {
     let mut bases = Vec::new();
-    for app in state.flows().apps() {
+    for app in state.flows().apps().iter() {
         if let Some(target) = app.versions.values().find(|version| version.digest == request.content.digest) {
             let offered = app.versions.values().filter(|version| request.bases.contains(&version.digest));
             bases.extend(offered.map(|version| (version.version.abs_diff(target.version), version.digest)));

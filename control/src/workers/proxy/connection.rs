@@ -300,7 +300,7 @@ impl WorkerConnection {
     pub(super) fn add_unmanaged_tasks(&self, cluster: &longshore_state::State, report: &mut Diagnostics) {
         let state = self.state();
         let tasks = state.report.iter().flat_map(|report| &report.tasks);
-        let unmanaged = tasks.filter(|status| cluster.flows().is_unmanaged(self.worker, status));
+        let unmanaged = tasks.filter(|status| cluster.flows().restored_tasks().is_unmanaged(self.worker, status));
         report.unmanaged.extend(unmanaged.map(|status| (self.worker, status.task.clone())));
     }
 

@@ -25,7 +25,7 @@ impl Proxies {
         let group = &self.options.group;
         let worker = connection.worker();
         // The wait also delays the renewal of the other leases, so the timeout scales with the shortest one.
-        let deadline = Instant::now() + group.state().flows().shortest_lease(worker).scale(REPLY_DELAY);
+        let deadline = Instant::now() + group.state().flows().tasks().shortest_lease(worker).scale(REPLY_DELAY);
         // This read starts after the request has arrived, so any closing that it misses was committed after the worker
         // sent it.
         group.read_index().await?;
@@ -45,10 +45,13 @@ impl Proxies {
             let tasks = if connection.clone_may_hold_lease() {
                 Vec::new()
             } else {
-                state.flows().lease_grants(worker, &report.tasks)
+                state.flows().leases().grants(worker, &report.tasks)
             };
-            let is_complete =
-                state.flows().leased_tasks(worker).all(|task| tasks.iter().any(|(covered, ..)| *covered == task.id));
+            let is_complete = state
+                .flows()
+                .tasks()
+                .leased_on(worker)
+                .all(|task| tasks.iter().any(|(covered, ..)| *covered == task.id));
             if is_complete || Instant::now() >= deadline {
                 return Ok(tasks);
             }

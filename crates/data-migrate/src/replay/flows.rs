@@ -31,17 +31,17 @@ impl Replay {
     /// with its archive before the command was proposed.
     pub(super) fn install_app(&mut self, manifest: &Value, digest: Digest, size: u64) -> io::Result<Outcome> {
         let name = manifest["name"].as_str().unwrap_or_default();
-        let version = match self.state.flows().app(name).and_then(App::newest) {
+        let version = match self.state.flows().apps().get(name).and_then(App::newest) {
             Some(newest) if newest.digest == digest => return SUCCESS,
             newest => newest.map_or(1, |newest| newest.version + 1),
         };
         let fields = json!({"version": version, "manifest": manifest, "digest": digest, "size": size, "installed_ms": self.now_ms});
         self.apply_edit(put_record("app_version", &fields))?;
         let mut unused: Vec<u32> =
-            self.state.flows().app(name).iter().flat_map(|app| app.versions.keys().copied()).collect();
+            self.state.flows().apps().get(name).iter().flat_map(|app| app.versions.keys().copied()).collect();
         let surplus = unused.len().saturating_sub(MAX_VERSIONS);
         unused.retain(|version| {
-            !self.state.flows().instances().any(|instance| instance.app == name && instance.version == *version)
+            !self.state.flows().instances().iter().any(|instance| instance.app == name && instance.version == *version)
         });
         for version in unused.into_iter().take(surplus) {
             self.apply_edit(Edit::RemoveVersion(name.to_owned(), version))?;
@@ -52,14 +52,15 @@ impl Replay {
     /// Whether the instance is not stopped, or still has tasks.
     fn is_live(&self, instance: &Instance) -> bool {
         instance.desired_state != DesiredInstanceState::Stopped
-            || self.state.flows().tasks_of_instance(&instance.name).next().is_some()
+            || self.state.flows().tasks().of_instance(&instance.name).next().is_some()
     }
 
     pub(super) fn remove_app(&mut self, app: String) -> io::Result<Outcome> {
-        if self.state.flows().app(&app).is_none() {
+        if self.state.flows().apps().get(&app).is_none() {
             return reject_unknown_app(&app);
         }
-        let live = self.state.flows().instances().filter(|instance| instance.app == app && self.is_live(instance));
+        let live =
+            self.state.flows().instances().iter().filter(|instance| instance.app == app && self.is_live(instance));
         if let Some(names) = join_names(live.map(|instance| &instance.name)) {
             return reject(format!("the app '{app}' still has instances: {names}; stop them first"));
         }
@@ -74,11 +75,13 @@ impl Replay {
             return reject(format!("instance '{instance:.80}': {rule}"));
         }
         if selector::translate(&selector).is_none()
-            || self.state.flows().instance(&instance).is_some_and(|old| self.is_live(old))
+            || self.state.flows().instances().get(&instance).is_some_and(|old| self.is_live(old))
         {
             return reject("invalid selector, or the name is taken");
         }
-        let Some(newest) = self.state.flows().app(&app).and_then(App::newest) else { return reject_unknown_app(&app) };
+        let Some(newest) = self.state.flows().apps().get(&app).and_then(App::newest) else {
+            return reject_unknown_app(&app);
+        };
         let Some(mut args) = newest.manifest.flows.get(&flow).map(|flow| flow.args.clone()) else {
             let known = join_names(newest.manifest.flows.keys()).unwrap_or_default();
             return reject(format!("the app '{app}' has no flow '{flow}'; its flows are {known}"));
@@ -100,7 +103,7 @@ impl Replay {
     }
 
     pub(super) fn stop_instance(&mut self, name: &str) -> io::Result<Outcome> {
-        if self.state.flows().instance(name).is_none() {
+        if self.state.flows().instances().get(name).is_none() {
             return reject(format!("no instance '{name}'; see `longshore flow list`"));
         }
         self.must_run(&json!({"set_instance": {"instance": name, "wanted": "stopped"}}))?;
@@ -113,7 +116,7 @@ impl Replay {
     pub(super) fn assign(&mut self, assign: Assign) -> io::Result<Outcome> {
         let Assign { instance, revision, add, drop } = assign;
         let unchanged =
-            self.state.flows().instance(&instance).filter(|current| {
+            self.state.flows().instances().get(&instance).filter(|current| {
                 current.revision == revision && current.desired_state != DesiredInstanceState::Stopped
             });
         let limit = match unchanged.map(|current| current.on) {
@@ -123,7 +126,7 @@ impl Replay {
             Some(_) => usize::MAX,
         };
         let assigned: BTreeMap<_, _> =
-            self.state.flows().tasks_of_instance(&instance).map(|task| (task.node, task.assigned)).collect();
+            self.state.flows().tasks().of_instance(&instance).map(|task| (task.node, task.assigned)).collect();
         let add: BTreeSet<NodeId> = add.into_iter().filter(|node| assigned.get(node) != Some(&true)).collect();
         let (stopping, new): (Vec<NodeId>, Vec<NodeId>) = add.iter().partition(|node| assigned.contains_key(node));
         let are_workers = add.iter().all(|node| self.state.nodes().node(*node).is_some_and(Node::is_worker));
@@ -157,7 +160,7 @@ impl Replay {
                 status if status.as_ref() == task.current_status() => None,
                 status => Some(Edit::Status(task.instance.clone(), task.node, status.map(Box::new))),
             };
-        let edits: Vec<Edit> = self.state.flows().tasks_on(report.node).filter_map(edit_for).collect();
+        let edits: Vec<Edit> = self.state.flows().tasks().on(report.node).filter_map(edit_for).collect();
         for edit in edits {
             self.apply_edit(edit)?;
         }

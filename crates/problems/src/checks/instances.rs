@@ -21,7 +21,8 @@ const START_GRACE_MS: u64 = 5000;
 
 pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     let state = &*inputs.state;
-    for instance in state.flows().instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)
+    for instance in
+        state.flows().instances().iter().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)
     {
         let mut found = check_placement(inputs, &instance.for_placement());
         if let Some(rollout) = &instance.rollout {
@@ -34,9 +35,9 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
             found.extend(check_rollout(state, instance, &secrets.rollout, &describe_secret_rollout(secrets)));
         }
         found.extend(
-            state.flows().overdue_runs(instance, inputs.now_ms).iter().map(|run| overdue(state, instance, run)),
+            state.flows().overdue().runs(instance, inputs.now_ms).iter().map(|run| overdue(state, instance, run)),
         );
-        for task in state.flows().tasks_of_instance(&instance.name).filter(|task| task.has_delivery_data()) {
+        for task in state.flows().tasks().of_instance(&instance.name).filter(|task| task.has_delivery_data()) {
             found.extend(check_losses(instance, Some(task.node), &task.losses()).map(|finding| finding.on_task(task)));
         }
         // Removed tasks belong to no worker, so a filtered report omits their losses.
@@ -56,7 +57,7 @@ fn check_placement(inputs: &Inputs, instance: &Instance) -> Vec<Finding> {
     let name = &instance.name;
     let advice = format!("See which workers are excluded, and why: `longshore flow show {name}`");
     let is_on_all = instance.on == Distribution::All;
-    let has_tasks = state.flows().tasks_of_instance(name).any(|task| task.assigned);
+    let has_tasks = state.flows().tasks().of_instance(name).any(|task| task.assigned);
     if !is_on_all && (!has_tasks || instance.per.is_none()) {
         return check_unplaced(inputs, instance, &advice);
     }
@@ -91,9 +92,9 @@ fn check_unplaced(inputs: &Inputs, instance: &Instance, advice: &str) -> Vec<Fin
     let mut holders = HashSet::new();
     // A relabelled worker's task still holds up its old group.
     let mut tasks = HashMap::<_, Vec<&Task>>::new();
-    for task in state.flows().tasks_of_instance(name) {
+    for task in state.flows().tasks().of_instance(name) {
         holders.insert(task.node);
-        tasks.entry(state.flows().task_group(instance, task)).or_default().push(task);
+        tasks.entry(state.flows().grouping().task_group(instance, task)).or_default().push(task);
     }
     let candidates =
         state.nodes().workers().filter(|node| holders.contains(&node.id) || selector.matches(node, node.state));
@@ -163,11 +164,12 @@ fn is_repaired(state: &State, instance: &Instance, secrets: &Rollout) -> bool {
     // A pending task may never have become ready, unless a later rollout is what starts it.
     let has_later_rollout = instance.rollout.as_ref().is_some_and(|later| later.revision > secrets.revision);
     let has_recovered = |task: &Task| {
-        flows.has_worked_with_secrets(task) || (has_later_rollout && flows.verdict(task) == Verdict::Pending)
+        flows.verdicts().has_worked_with_secrets(task)
+            || (has_later_rollout && flows.verdicts().of(task) == Verdict::Pending)
     };
     secrets.state == RolloutState::Failed
         && secrets.failed_task.as_ref().and_then(|id| flows.task(id)).is_none_or(has_recovered)
-        && !flows.placed_tasks(instance).any(|(task, _)| flows.has_pending_secrets(task))
+        && !flows.placed_tasks(instance).any(|(task, _)| task.has_pending_secrets())
 }
 
 /// `subject` names the rollout, such as `the rollout of version 2`.
@@ -214,7 +216,7 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, subject:
         return None;
     };
     let task = rollout.failed_task.clone().or_else(|| rollout.undoes.as_ref()?.failed_task.clone());
-    let workers = state.flows().tasks_of_instance(name).map(|task| task.node).collect();
+    let workers = state.flows().tasks().of_instance(name).map(|task| task.node).collect();
     Some(Finding { task, scope: Scope::Placed(workers), ..finding })
 }
 
@@ -222,7 +224,7 @@ fn check_stall(inputs: &Inputs, instance: &Instance) -> Option<Finding> {
     let (state, name) = (&*inputs.state, &instance.name);
     let reason = state.rollouts().stall_reason(instance, inputs.now_ms)?;
     let is_catch_up = state.rollouts().halted_catch_up(instance, inputs.now_ms).is_some();
-    let is_adopting = state.flows().tasks_of_instance(name).any(Task::has_failed_adoption);
+    let is_adopting = state.flows().tasks().of_instance(name).any(Task::has_failed_adoption);
     let message = if is_catch_up && is_adopting {
         format!("{name}: the adoptions are halted")
     } else if is_catch_up {
@@ -230,12 +232,12 @@ fn check_stall(inputs: &Inputs, instance: &Instance) -> Option<Finding> {
     } else {
         format!("{name}: the rollout of version {} cannot proceed", instance.rollout.as_ref()?.to)
     };
-    let advice = if is_catch_up && state.flows().is_catch_up_halted(instance) {
+    let advice = if is_catch_up && state.flows().catch_ups().is_halted(instance) {
         if is_adopting { "Fix the cause and apply again" } else { "Fix the cause and repeat the change, or roll back" }
     } else {
         "It continues when the lost workers reconnect, or are removed"
     };
-    let workers = state.flows().tasks_of_instance(name).map(|task| task.node).collect();
+    let workers = state.flows().tasks().of_instance(name).map(|task| task.node).collect();
     let finding = Finding::fixed(Kind::RolloutStalled, message, format!("{advice}; see `longshore flow show {name}`"));
     Some(finding.detail(reason).scope(Scope::Placed(workers)))
 }

@@ -17,13 +17,13 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<String>
     let state = &*inputs.state;
     let skews: HashMap<_, _> = inputs.reports().flat_map(|(_, report)| report.clocks.iter().copied()).collect();
     let mut states = Vec::new();
-    for task in state.flows().tasks() {
+    for task in state.flows().tasks().iter() {
         let worker = inputs.worker_state(task.node);
         let skew_ms = skews.get(&task.node).copied().unwrap_or(0);
         let (view, condition) = condition::of_task(state, task, worker, (inputs.now_ms, skew_ms));
         let blockage = blockage::of_task(state, task, worker, inputs.now_ms);
         states.push(if blockage.is_some() { "blocked".to_owned() } else { view.state.to_string() });
-        let Some(instance) = state.flows().instance(&task.instance) else { continue };
+        let Some(instance) = state.flows().instances().get(&task.instance) else { continue };
         if !task.assigned || instance.desired_state == DesiredInstanceState::Stopped {
             continue;
         }
@@ -75,7 +75,7 @@ fn describe_outage(state: &State, task: &Task, view: &TaskView, outage: &Outage)
         Is::RunFailed => finding(format!("{advice}. After a fix: `longshore flow run {}`", task.instance)),
         Is::Unhealthy => finding(advice).listed_as("unhealthy"),
         Is::Crashing if view.reason.is_none() => {
-            let message = state.flows().verdict(task).fault().and_then(|fault| fault.message.clone());
+            let message = state.flows().verdicts().of(task).fault().and_then(|fault| fault.message.clone());
             finding(advice).detail(message.map(|message| format!("its last run failed: {message}")))
         }
         Is::Crashing => finding(advice),
@@ -101,7 +101,7 @@ fn check_runtime(state: &State, instance: &Instance, task: &Task) -> Option<Find
 
 fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> {
     let advice = || {
-        let instance = state.flows().instance(&task.instance);
+        let instance = state.flows().instances().get(&task.instance);
         let is_frozen = instance.zip(state.nodes().node(task.node)).is_some_and(|(it, node)| it.freeze().matches(node));
         let remedy = match (is_frozen, task.is_hand_run()) {
             (true, _) => "or end the worker's freeze",
@@ -110,8 +110,8 @@ fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> 
         };
         format!("Remove the cause, {remedy}; see `longshore task show {}`", task.id)
     };
-    if let Some(reason) = state.flows().change_failure(task) {
-        let is_left_down = state.flows().verdict(task).fault().is_some_and(|fault| fault.cause == Cause::Crashed);
+    if let Some(reason) = state.flows().verdicts().change_failure(task) {
+        let is_left_down = state.flows().verdicts().of(task).fault().is_some_and(|fault| fault.cause == Cause::Crashed);
         let predicate = match task.change() {
             _ if task.has_refused_adoption() && !is_left_down => {
                 // The site serves as it always has, and each site may need another remedy.

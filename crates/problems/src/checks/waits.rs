@@ -19,7 +19,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
         let detail = format!("{} waits {}", state.nodes().node_name(worker), wait.describe(state));
         finding.detail(detail).scope(Scope::Candidates(vec![worker, wait.worker]))
     };
-    for instance in state.flows().instances() {
+    for instance in state.flows().instances().iter() {
         let name = &instance.name;
         for (worker, wait) in state.rollouts().waits(instance).iter().filter(|(_, wait)| lasts(wait)) {
             let advice = format!(

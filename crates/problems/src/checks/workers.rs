@@ -177,7 +177,7 @@ fn check_name(inputs: &Inputs, node: &Node) -> Option<Finding> {
 }
 
 fn check_missing_data(inputs: &Inputs, node: &Node) -> Option<Finding> {
-    let instances = inputs.state.flows().missing_data(node.id);
+    let instances = inputs.state.flows().data().missing_data(node.id);
     let (first, name) = (instances.first()?, &node.name);
     let advice = format!(
         "Run `longshore data load {first} {name} FILE`, then `longshore node ready {name}`. To start without the data, add `--empty`"
@@ -195,7 +195,7 @@ fn check_outboxes(inputs: &Inputs, findings: &mut Vec<Finding>) {
             blockage::outboxes(state, task).any(|other| other.is_same_queue(backlog))
                 && blockage::of_outbox(state, task, inputs.now_ms).is_some()
         };
-        if !state.flows().desired_tasks_on(worker).any(shows_it) {
+        if !state.flows().tasks().desired_on(worker).any(shows_it) {
             let texts = ["has a blocked outbox", "have blocked outboxes"];
             let finding = warning(Kind::OutboxBlocked, worker, texts, &blockage.advice).critical();
             findings.push(finding.detail(format!("{}: {}", backlog.data_name(), blockage.cause)).since(blockage.since));

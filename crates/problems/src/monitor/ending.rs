@@ -27,9 +27,9 @@ impl Ending {
         let node = worker.map(|worker| state.nodes().node(worker));
         let instance = problem.name.as_deref().filter(|_| problem.subject == Subject::Instance.to_string());
         let is_stopped = |name| {
-            let has_task = |worker| state.flows().task_at(name, worker).is_some_and(Task::should_run);
+            let has_task = |worker| state.flows().tasks().at(name, worker).is_some_and(Task::should_run);
             let is_about_process = PROCESS_KINDS.iter().any(|kind| kind.to_string() == problem.kind);
-            state.flows().instance(name).is_none_or(|it| it.desired_state != DesiredInstanceState::Running)
+            state.flows().instances().get(name).is_none_or(|it| it.desired_state != DesiredInstanceState::Running)
                 || (is_about_process && !worker.is_some_and(has_task))
         };
         let is_same = |finding: &Finding| finding.name == problem.name && finding.kind.to_string() == problem.kind;
@@ -38,7 +38,9 @@ impl Ending {
             Some(None) => Self::Removed,
             Some(Some(node)) if node.desired_state == DesiredNodeState::Drained => Self::Drained,
             _ if instance.is_some_and(is_stopped) => Self::Stopped,
-            Some(Some(node)) if state.flows().tasks_on(node.id).any(|task| holds_up(scan, case, task)) => return None,
+            Some(Some(node)) if state.flows().tasks().on(node.id).any(|task| holds_up(scan, case, task)) => {
+                return None;
+            }
             Some(Some(node)) if scan.findings_on(node.id).any(is_same) => Self::Downgraded,
             None if scan.findings.iter().any(is_same) => Self::Downgraded,
             _ => Self::Recovered,
@@ -81,7 +83,7 @@ pub(super) fn is_out_of_sight(scan: &Scan, (problem, worker): &CaseId) -> bool {
     }
     let Some(worker) = worker.filter(|worker| state.nodes().node(*worker).is_some()) else { return false };
     if is_about(Subject::Instance) {
-        let has_task = state.flows().task_at(name, worker).is_some_and(|task| task.should_run());
+        let has_task = state.flows().tasks().at(name, worker).is_some_and(|task| task.should_run());
         has_task && !inputs.is_worker_connected(worker)
     } else if problem.kind == Kind::WorkerOffline.to_string() {
         false
@@ -108,7 +110,7 @@ fn holds_up(scan: &Scan, (problem, _): &CaseId, task: &Task) -> bool {
 
 fn is_starting(scan: &Scan, task: &Task) -> bool {
     let inputs = &scan.inputs;
-    let view = inputs.state.flows().task_view(task, inputs.worker_state(task.node), inputs.now_ms);
+    let view = inputs.state.flows().task_views().of(task, inputs.worker_state(task.node), inputs.now_ms);
     task.should_run()
         && match view.state {
             TaskState::Pending | TaskState::Starting | TaskState::Fetching => task.down_since_ms().is_some(),

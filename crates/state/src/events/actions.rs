@@ -36,7 +36,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         NewEvent::action(kind, format!("{verb} node {name}")).with_node(id, &name)
     };
     let instance_event = |kind, verb, name| {
-        object_event(kind, verb, "instance", name).with("app", flows.instance(name).map(|found| &found.app))
+        object_event(kind, verb, "instance", name).with("app", flows.instances.get(name).map(|found| &found.app))
     };
     let task_event = |kind, verb, id: &TaskId| {
         let task = flows.task(id)?;
@@ -130,7 +130,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
             UpgradeTarget::Previous => instance_event("flow.rollback", "requested a rollback of", name),
             UpgradeTarget::Newest | UpgradeTarget::Version(_) => instance_event("flow.upgrade", "requested an upgrade of", name),
         }
-        .with("version", flows.instance(name).and_then(|instance| flows.resolve_version(instance, *to))),
+        .with("version", flows.instances.get(name).and_then(|instance| flows.apps.resolve_version(instance, *to))),
         Command::Update(update) => instance_event("flow.update", "requested an update of", &update.instance)
             .with("version", update.version)
             .with("on", &update.on)

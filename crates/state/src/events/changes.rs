@@ -27,12 +27,15 @@ pub(crate) fn between(before: &Flows, now: &Flows, changed_tasks: &[Changed<'_, 
     events
         .extend(changed_values(&before.nodes().by_id, &now.nodes().by_id).flat_map(|(old, new)| node_events(old, new)));
     events.extend(replacements::between(&before.auth, &now.auth));
-    events.extend(changed_values(&before.instances, &now.instances).flat_map(|(old, new)| instance_events(old, new)));
+    events.extend(
+        changed_values(&before.instances.by_name, &now.instances.by_name)
+            .flat_map(|(old, new)| instance_events(old, new)),
+    );
     for &(old, new) in changed_tasks {
         events.extend(tasks::events(before, old, new));
         events.extend(delivery::task_events(before, old, new));
     }
-    for (old, new) in changed_values(&before.instances, &now.instances) {
+    for (old, new) in changed_values(&before.instances.by_name, &now.instances.by_name) {
         events.extend(delivery::instance_events(old, new));
     }
     events

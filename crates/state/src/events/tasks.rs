@@ -84,7 +84,7 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
 fn describe(flows: &Flows, task: &Task, transition: Transition) -> NewEvent {
     let event = |kind, description: &str| task_event(flows, task, kind, description);
     let ended = |reason: &str| {
-        if flows.has_deployments() && legacy::starts_with_ended(reason) {
+        if flows.nodes().has_deployments() && legacy::starts_with_ended(reason) {
             event("task.ended", reason)
         } else {
             event("task.ended", &format!("ended: {reason}"))

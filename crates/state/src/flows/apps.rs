@@ -1,14 +1,14 @@
 //! Apps and their versions. The state stores only digests and manifests, never the archives themselves.
 
 use crate::flows::Flows;
-use crate::flows::record::{App, AppVersion, DesiredInstanceState, Instance};
+use crate::flows::record::{App, AppVersion, DesiredInstanceState};
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::app::{HUGE_FORMAT, MANIFEST_FORMAT, Manifest, check_name};
 use longshore_wire::job::handler;
-use longshore_wire::level::{FIRST, GATE};
-use longshore_wire::version::{VersionDetails, left_behind_warning};
-use longshore_wire::{Code, Digest, Failure, NodeId};
+use longshore_wire::level::GATE;
+use longshore_wire::version::VersionDetails;
+use longshore_wire::{Code, Digest, Failure};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ impl Flows {
         check_manifest(manifest)?;
         let StoredArchive { digest, size } = archive;
         let name = &manifest.name;
-        let existing = self.apps.get(name).map(Arc::as_ref);
+        let existing = self.apps.by_name.get(name).map(Arc::as_ref);
         let newest = existing.and_then(App::newest);
         if let Some(same) = newest.filter(|newest| newest.digest == digest) {
             return Ok(Reply::Installed { app: name.clone(), version: same.version });
@@ -60,24 +60,9 @@ impl Flows {
         let (installed_ms, details) = (ctx.now_ms, details.clone());
         app.versions
             .insert(version, AppVersion { version, manifest, digest, size, installed_ms, warning: None, details });
-        self.apps.insert(name.clone(), Arc::new(app));
+        self.apps.by_name.insert(name.clone(), Arc::new(app));
         self.drop_versions(ctx, name)?;
         Ok(Reply::Installed { app: name.clone(), version })
-    }
-
-    pub fn version_details(&self, app: &str, version: u32) -> Option<&VersionDetails> {
-        Some(&self.app(app)?.versions.get(&version)?.details)
-    }
-
-    /// Warns of the data that an instance mounts in the version `from`, but not in `to`.
-    pub(crate) fn left_behind_warning(&self, instance: &Instance, from: u32, to: u32) -> Option<String> {
-        let mounts = |version| self.version_details(&instance.app, version)?.mounts.get(&instance.flow);
-        left_behind_warning(&instance.name, mounts(from)?, mounts(to)?)
-    }
-
-    /// Whether this version of an instance's flow has `adopt`.
-    pub(crate) fn adopts_project(&self, instance: &Instance, version: u32) -> bool {
-        self.flow_of(instance, version).is_some_and(|(_, flow)| flow.settings.adopt.is_some())
     }
 
     /// The number of an app's next version. After a restore it skips one for each second of lost history, because
@@ -86,7 +71,7 @@ impl Flows {
         let lost = self.cluster().and_then(|cluster| cluster.lost_history.as_ref());
         // A restore advances the revisions to the Unix time in microseconds.
         let restored_ms = lost.map_or(0, |lost| lost.revisions.end / 1000);
-        if self.has_legacy_rollouts() || newest.installed_ms >= restored_ms {
+        if self.nodes().has_legacy_rollouts() || newest.installed_ms >= restored_ms {
             return newest.version + 1;
         }
         let lost_seconds = u32::try_from((restored_ms - newest.installed_ms) / 1000).unwrap_or(u32::MAX);
@@ -95,8 +80,8 @@ impl Flows {
 
     /// Removes the unused versions of an app that exceed the retention limits.
     pub(crate) fn drop_versions(&mut self, ctx: ApplyContext, name: &str) -> Outcome {
-        let prunable = self.prunable_versions(self.app(name).ok_or_else(|| app_not_found(name))?, ctx.now_ms);
-        if let Some(app) = self.apps.get_mut(name) {
+        let prunable = self.prunable_versions(self.apps.get(name).ok_or_else(|| app_not_found(name))?, ctx.now_ms);
+        if let Some(app) = self.apps.by_name.get_mut(name) {
             Arc::make_mut(app).versions.retain(|version, _| !prunable.contains(version));
         }
         Ok(Reply::Done)
@@ -106,10 +91,10 @@ impl Flows {
     /// needs, and those within the retention limits.
     pub fn prunable_versions(&self, app: &App, now_ms: u64) -> Vec<u32> {
         let mut needed = BTreeSet::new();
-        for instance in self.instances().filter(|instance| instance.app == app.name) {
-            needed.extend(self.tasks_of_instance(&instance.name).flat_map(Task::versions));
+        for instance in self.instances.iter().filter(|instance| instance.app == app.name) {
+            needed.extend(self.tasks.of_instance(&instance.name).flat_map(Task::versions));
             if self.is_resumable(instance) {
-                needed.extend(self.started_specs(instance).iter().map(|spec| instance.specification(*spec).version));
+                needed.extend(self.specs().started(instance).iter().map(|spec| instance.specification(*spec).version));
                 let next = instance.rollout.as_ref().map(|rollout| rollout.to);
                 needed.extend([Some(instance.version), instance.previous, next].into_iter().flatten());
             }
@@ -135,33 +120,12 @@ impl Flows {
         prunable
     }
 
-    /// The app version that handles a request: the highest version in use by an instance that declares the request, or
-    /// else the newest. A version that was never rolled out, or was rolled back, thus never displaces a working one.
-    pub fn version_for_request(&self, app: &str, request: &str) -> Option<&AppVersion> {
-        let app = self.app(app)?;
-        let live = self
-            .instances()
-            .filter(|instance| instance.app == app.name && instance.desired_state != DesiredInstanceState::Stopped);
-        let versions = live.filter_map(|instance| app.versions.get(&instance.version));
-        versions
-            .filter(|version| version.manifest.requests.contains_key(request))
-            .max_by_key(|version| version.version)
-            .or(app.newest())
-    }
-
-    /// Whether an operator removed this app. An app that is merely absent may have been deployed after a restored
-    /// snapshot.
-    pub fn was_removed(&self, app: &str) -> bool {
-        self.app(app).is_none()
-            && self.cluster().is_some_and(|cluster| cluster.removed_apps.iter().any(|name| name == app))
-    }
-
     /// Removes an app with its stopped instances. Fails while it has active instances, or tasks that must stop first.
     pub(crate) fn remove_app(&mut self, name: &str) -> Outcome {
-        if !self.apps.contains_key(name) {
+        if !self.apps.by_name.contains_key(name) {
             return Err(app_not_found(name));
         }
-        let app_instances = || self.instances().filter(|instance| instance.app == name);
+        let app_instances = || self.instances.iter().filter(|instance| instance.app == name);
         let active = app_instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
         let active: Vec<&str> = active.map(|instance| instance.name.as_str()).collect();
         if !active.is_empty() {
@@ -175,7 +139,7 @@ impl Flows {
         let blocks_removal =
             |task: &&Task| task.exclusive || self.nodes().node(task.node).is_some_and(|node| !node.is_disconnected());
         if let Some(task) =
-            app_instances().flat_map(|instance| self.tasks_of_instance(&instance.name)).find(blocks_removal)
+            app_instances().flat_map(|instance| self.tasks.of_instance(&instance.name)).find(blocks_removal)
         {
             let id = &task.id;
             let node = self.nodes().node_name(task.node);
@@ -183,41 +147,18 @@ impl Flows {
             return Err(Failure::new(Code::Conflict, message));
         }
         for instance in app_instances().map(|instance| instance.name.clone()).collect::<Vec<_>>() {
-            let nodes: Vec<_> = self.tasks_of_instance(&instance).map(|task| task.node).collect();
+            let nodes: Vec<_> = self.tasks.of_instance(&instance).map(|task| task.node).collect();
             for node in nodes {
                 self.remove_task(&instance, node);
             }
-            self.instances.remove(&instance);
+            self.instances.by_name.remove(&instance);
         }
         if let Some(cluster) = self.nodes_mut().cluster.as_mut().map(Arc::make_mut) {
             cluster.removed_apps.insert(0, name.to_owned());
             cluster.removed_apps.truncate(MAX_REMOVED_APPS);
         }
-        self.apps.remove(name);
+        self.apps.by_name.remove(name);
         Ok(Reply::Done)
-    }
-
-    /// The app version with an archive that a worker has or wants. The apps of the worker's tasks are searched first, so
-    /// that the cost of a rollout does not grow with the number of other apps.
-    pub fn archive_version(&self, worker: NodeId, digest: Digest) -> Option<&AppVersion> {
-        let own_apps = self.tasks_on(worker).filter_map(|task| self.app(&task.app));
-        own_apps.chain(self.apps()).flat_map(|app| app.versions.values()).find(|version| version.digest == digest)
-    }
-
-    /// The feature level that a worker needs for the app in this archive.
-    pub fn archive_level(&self, worker: NodeId, digest: Digest) -> u32 {
-        self.archive_version(worker, digest).map_or(FIRST, |version| version.manifest.level())
-    }
-
-    /// Whether a worker may download an archive: it has a task of the app, or the archive has a request with an
-    /// `entry`, which runs on any worker.
-    pub fn may_download(&self, worker: NodeId, digest: Digest) -> bool {
-        self.apps().any(|app| {
-            app.versions.values().filter(|version| version.digest == digest).any(|version| {
-                version.manifest.requests.values().any(|request| !request.entry.is_empty())
-                    || self.tasks_on(worker).any(|task| task.app == app.name)
-            })
-        })
     }
 }
 
@@ -265,7 +206,7 @@ mod tests {
         let mut needs_first = instance("i", Distribution::All);
         needs_first.version = 3;
         needs_first.previous = Some(1);
-        state.flows.instances.insert("i".into(), Arc::new(needs_first));
+        state.flows.instances.by_name.insert("i".into(), Arc::new(needs_first));
         for version in 1..=20_u8 {
             let ctx = ApplyContext { index: version.into(), now_ms: 0, reply_budget: 0 };
             let archive = StoredArchive { digest: Digest([version; 32]), size: 1 };

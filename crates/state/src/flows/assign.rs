@@ -2,14 +2,13 @@
 //! exclusive work is never assigned twice.
 
 use crate::flows::Flows;
-use crate::flows::options::Distribution;
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::{RevokedPartition, Task};
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// A set of changes to one instance's tasks. If any change is rejected, none is applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +42,7 @@ impl Flows {
     /// Validates a placement plan for one instance, and applies all its moves or none.
     pub(crate) fn assign(&mut self, ctx: ApplyContext, assignment: &Assignment) -> Outcome {
         let Assignment { instance: name, revision, moves } = assignment;
-        let instance = self.find_instance(name)?.clone();
+        let instance = self.instances.find(name)?.clone();
         if instance.revision != *revision || instance.desired_state == DesiredInstanceState::Stopped {
             return Err(Failure::new(
                 Code::Conflict,
@@ -56,10 +55,10 @@ impl Flows {
         let new_revision = self.next_revision(ctx);
         for (node, change) in moves {
             let Some(node) = self.nodes().node(*node) else { continue };
-            let mut task = match self.task_at(name, node.id) {
+            let mut task = match self.tasks.at(name, node.id) {
                 Some(task) if task.should_run() => task.clone(),
                 None if *change == Move::Add => {
-                    let other_data = self.data_of_other_group(&placing, placing.group_of(node), node.id);
+                    let other_data = self.grouping().data_of_other_group(&placing, placing.group_of(node), node.id);
                     Task {
                         data_note: data_notes.remove(&node.id),
                         previous_group: other_data.map(|location| location.group.clone()).unwrap_or_default(),
@@ -71,18 +70,18 @@ impl Flows {
             match change {
                 Move::Add if task.revision == new_revision => {
                     if instance.moving_rollout().is_none() {
-                        task.set_spec(&instance, self.spec_for_new_task(&instance, node.id));
+                        task.set_spec(&instance, self.new_tasks().spec_on(&instance, node.id));
                     }
-                    self.initialize_task(&instance, &mut task);
+                    self.new_tasks().initialize(&instance, &mut task);
                     self.start_success_clock(&mut task, ctx.now_ms);
                 }
                 Move::Drop if !task.is_done() => task.assigned = false,
-                Move::CatchUp if self.has_legacy_rollouts() => {
-                    if self.must_catch_up_secrets(&instance, &task, node) {
+                Move::CatchUp if self.nodes().has_legacy_rollouts() => {
+                    if self.legacy().must_catch_up_secrets(&instance, &task, node) {
                         self.release_secrets(&mut task, new_revision);
                     }
                     if instance.must_catch_up(&task, node) {
-                        self.catch_up(&instance, &mut task, new_revision);
+                        self.legacy().catch_up(&instance, &mut task, new_revision);
                     }
                 }
                 Move::AssignPartitions(partitions) => self.assign_partitions(&mut task, partitions, new_revision),
@@ -95,14 +94,14 @@ impl Flows {
                 }
                 _ => (),
             }
-            self.insert_task(task);
+            self.tasks.insert(task);
         }
         let has_resumed = |node: &NodeId| {
-            instance.stopped_tasks.contains_key(node) && self.task_at(name, *node).is_some_and(Task::should_run)
+            instance.stopped_tasks.contains_key(node) && self.tasks.at(name, *node).is_some_and(Task::should_run)
         };
         let resumed = Vec::from_iter(moves.iter().map(|(node, _)| *node).filter(has_resumed));
         if !resumed.is_empty() {
-            self.modify_instance(name, |instance| instance.forget_stopped_tasks(&resumed));
+            self.instances.modify(name, |instance| instance.forget_stopped_tasks(&resumed));
         }
         Ok(Reply::Done)
     }
@@ -111,7 +110,7 @@ impl Flows {
     fn assign_partitions(&mut self, task: &mut Task, partitions: &[u32], new_revision: u64) {
         if task.is_done() {
             let completed = std::mem::take(&mut task.partitions).into_keys();
-            self.modify_instance(&task.instance, |instance| instance.completed_partitions.extend(completed));
+            self.instances.modify(&task.instance, |instance| instance.completed_partitions.extend(completed));
             task.restart(new_revision);
         }
         task.partitions.extend(partitions.iter().map(|number| (*number, new_revision)));
@@ -122,8 +121,8 @@ impl Flows {
     fn check_moves(&self, instance: &Instance, moves: &[(NodeId, Move)]) -> Result<(), Failure> {
         let reject = |reason: String| Err(Failure::new(Code::Conflict, format!("{reason}; plan again")));
         let name = &instance.name;
-        let room = self.room_check(instance, self.new_task_reservation(instance));
-        let mut free = self.free_partitions(instance);
+        let room = self.capacity().room_check(instance, self.capacity().new_task_reservation(instance));
+        let mut free = self.tasks.free_partitions(instance);
         for (id, change) in moves {
             let Some(node) = self.nodes().node(*id).filter(|node| node.is_worker()) else {
                 return Err(Failure::new(Code::NotFound, format!("no worker {id}; plan again")));
@@ -133,7 +132,7 @@ impl Flows {
                     return reject(format!("worker '{}' does not accept new tasks", node.name));
                 }
                 Move::Add if !room.fits(node) => return reject(room.describe_shortfall(node)),
-                Move::Add if self.is_pinned_to_other_group(instance, node) => {
+                Move::Add if self.grouping().is_pinned_to_other_group(instance, node) => {
                     return reject(format!("worker '{}' has the pinned data of another label value", node.name));
                 }
                 Move::AssignPartitions(partitions) => {
@@ -162,7 +161,7 @@ impl Flows {
         {
             added.entry(instance.group_of(node)).or_default().push(node.id);
         }
-        let mut groups = self.groups(instance);
+        let mut groups = self.grouping().groups(instance);
         for (value, nodes) in added {
             let group = groups.entry(value);
             if nodes.len() > group.remaining() {
@@ -170,26 +169,10 @@ impl Flows {
                 return Err(Failure::new(Code::Conflict, message));
             }
             let skipped = group.skipped_location(&nodes.iter().copied().collect())?;
-            notes.extend(nodes.into_iter().filter_map(|node| Some((node, self.data_note(group, skipped, node)?))));
+            notes.extend(
+                nodes.into_iter().filter_map(|node| Some((node, self.data().data_note(group, skipped, node)?))),
+            );
         }
         Ok(notes)
-    }
-
-    /// The partitions that are neither held by a task nor completed.
-    pub(crate) fn free_partitions(&self, instance: &Instance) -> BTreeSet<u32> {
-        let Distribution::Partitions(count) = instance.on else { return BTreeSet::new() };
-        // A task of a stopped instance with the same name may hold the same work under a different partitioning.
-        let is_older = |task: &Task| task.exclusive && task.revision < instance.revision && !task.state().is_final();
-        if self.tasks_of_instance(&instance.name).any(is_older) {
-            return BTreeSet::new();
-        }
-        let mut free = vec![true; count as usize];
-        let held = self.tasks_of_instance(&instance.name).flat_map(Task::held_partitions);
-        for number in held.chain(instance.completed_partitions.iter().copied()) {
-            if let Some(is_free) = free.get_mut(number as usize) {
-                *is_free = false;
-            }
-        }
-        (0..count).zip(free).filter_map(|(number, is_free)| is_free.then_some(number)).collect()
     }
 }

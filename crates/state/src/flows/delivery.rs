@@ -7,8 +7,8 @@ use crate::flows::Flows;
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use longshore_wire::data::is_default;
-use longshore_wire::delivery::{Backlog, Blockage, DeliveryStatus, EventLosses};
-use longshore_wire::task::{NodeState, TaskState, TaskStatus};
+use longshore_wire::delivery::{Blockage, DeliveryStatus, EventLosses};
+use longshore_wire::task::{TaskState, TaskStatus};
 use longshore_wire::{NodeId, StatusMessage};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -178,26 +178,11 @@ impl Instance {
 }
 
 impl Flows {
-    /// Why the task is blocked, if it is displayed as running. `worker` is the displayed state of its worker.
-    pub fn blockage<'a>(&self, task: &'a Task, worker: Option<NodeState>, now_ms: u64) -> Option<&'a Blockage> {
-        let blockage = task.reported_blockage()?;
-        (self.task_view(task, worker, now_ms).state == TaskState::Running).then_some(blockage)
-    }
-
-    /// The task's backlog, or zero if its last report may be outdated.
-    pub fn backlog(&self, task: &Task, worker: Option<NodeState>, now_ms: u64) -> Backlog {
-        let Some(status) = task.delivery_status() else { return Backlog::default() };
-        match self.task_view(task, worker, now_ms).state {
-            TaskState::Starting | TaskState::Running | TaskState::Paused => status.backlog,
-            _ => Backlog::default(),
-        }
-    }
-
     /// The undelivered bytes that an app's instances last had on workers, even if they are stopped.
     pub fn last_backlog_bytes(&self, app: &str) -> u64 {
-        let instances = self.instances().filter(|instance| instance.app == app);
+        let instances = self.instances.iter().filter(|instance| instance.app == app);
         let sizes = instances.flat_map(|instance| {
-            let tasks = self.tasks_of_instance(&instance.name);
+            let tasks = self.tasks.of_instance(&instance.name);
             tasks.map(Task::last_backlog_bytes).chain([instance.delivery.stranded_bytes])
         });
         sizes.fold(0, u64::saturating_add)
@@ -205,8 +190,8 @@ impl Flows {
 
     /// Updates the records of a task and its instance from the status that was just stored.
     pub(super) fn track_delivery(&mut self, name: &str, worker: NodeId, now_ms: u64) {
-        let Some(task) = self.task_at(name, worker).filter(|_| self.has_deployments()) else { return };
-        let instance = self.instance(name);
+        let Some(task) = self.tasks.at(name, worker).filter(|_| self.nodes().has_deployments()) else { return };
+        let instance = self.instances.get(name);
         let mut shared = instance.map(|instance| instance.delivery.clone()).unwrap_or_default();
         let mut record = task.delivery.as_deref().cloned().unwrap_or_default();
 
@@ -233,27 +218,29 @@ impl Flows {
         }
 
         if instance.is_some_and(|instance| instance.delivery != shared) {
-            self.modify_instance(name, |instance| instance.delivery = shared);
+            self.instances.modify(name, |instance| instance.delivery = shared);
         }
-        self.modify_task(name, worker, |task| task.delivery = (!is_default(&record)).then(|| Box::new(record)));
+        self.tasks.modify(name, worker, |task| task.delivery = (!is_default(&record)).then(|| Box::new(record)));
     }
 
     /// Whether a task of the instance is blocked on a connected worker.
     fn has_blocked_task(&self, name: &str) -> bool {
         let is_connected = |task: &Task| self.nodes().node(task.node).is_some_and(|node| !node.is_disconnected());
-        self.tasks_of_instance(name).any(|task| task.reported_blockage().is_some() && is_connected(task))
+        self.tasks.of_instance(name).any(|task| task.reported_blockage().is_some() && is_connected(task))
     }
 
     /// Adds the losses of a task that is being removed to its instance, and after a stop also its backlog.
     pub(super) fn retain_losses(&mut self, name: &str, worker: NodeId) {
-        let Some(task) = self.task_at(name, worker) else { return };
+        let Some(task) = self.tasks.at(name, worker) else { return };
         let losses = task.losses();
         // A task can outlive its instance, whose name may have been reused.
-        let Some(instance) = self.instance(name).filter(|instance| instance.revision <= task.revision) else { return };
+        let Some(instance) = self.instances.get(name).filter(|instance| instance.revision <= task.revision) else {
+            return;
+        };
         let is_stopped = instance.desired_state == DesiredInstanceState::Stopped;
         let stranded_bytes = if is_stopped { task.last_backlog_bytes() } else { 0 };
         if stranded_bytes > 0 || !is_default(&losses) {
-            self.modify_instance(name, |instance| {
+            self.instances.modify(name, |instance| {
                 instance.delivery.removed_losses.merge(&losses);
                 instance.delivery.stranded_bytes = instance.delivery.stranded_bytes.saturating_add(stranded_bytes);
             });

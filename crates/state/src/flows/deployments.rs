@@ -1,19 +1,19 @@
 //! Changes a task without forcing a restart. The cluster names the desired specification and the conditions for
 //! switching to it; the worker decides when that is safe (`longshore_wire::deployment`).
 
-use crate::flows::Flows;
+mod builder;
+
 use crate::flows::hand_run::HAND_RUN_SPEC;
 use crate::flows::options::UpgradeOptions;
 use crate::flows::record::Instance;
 use crate::flows::stability::recovery_after;
 use crate::flows::tasks::Task;
-use longshore_wire::app::{COMPOSE_RUNTIME, Flow};
+use longshore_wire::StatusMessage;
+use longshore_wire::app::Flow;
 use longshore_wire::data::is_default;
-use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, NO_SECRET_VALUE, Phase, Trial, WaveWait};
-use longshore_wire::level::SAFE_CHANGES;
-use longshore_wire::task::{TaskSpec, TaskStatus};
+use longshore_wire::deployment::{Change, DeploymentStatus, Phase, Trial, WaveWait};
+use longshore_wire::task::TaskStatus;
 use longshore_wire::verdict::STABLE_RUN_MS;
-use longshore_wire::{NodeId, StatusMessage};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -311,75 +311,6 @@ impl Task {
                 catch_up.failure = failure;
             }
         }
-    }
-}
-
-impl Flows {
-    /// Whether the cluster's feature level allows sending deployments, which let a worker decide when to switch to a
-    /// new specification, rather than plain start commands.
-    pub(crate) fn has_deployments(&self) -> bool {
-        self.level() >= SAFE_CHANGES
-    }
-
-    /// Whether this worker can prepare a new specification in advance, and delay the switch to it until its rollout
-    /// wave.
-    pub(crate) fn can_stage(&self, worker: NodeId) -> bool {
-        self.has_deployments() && self.nodes().node(worker).is_some_and(|node| node.supported_level() >= SAFE_CHANGES)
-    }
-
-    /// Whether a task's latest revision has yet to reach its worker, and nothing is known to prevent that.
-    pub(crate) fn is_on_its_way(&self, task: &Task) -> bool {
-        task.current_status().is_none() && task.start_error.is_none() && self.resolver().secret_error(task).is_none()
-    }
-
-    /// Whether a task's worker can wait for a window, and roll back by itself. A leased task may move at any time.
-    pub(crate) fn is_autonomous(&self, task: &Task) -> bool {
-        !task.leased && self.can_stage(task.node)
-    }
-
-    /// The trial for a task's switch to specification `to`, if its worker can roll back by itself.
-    pub(crate) fn trial(&self, instance: &Instance, task: &Task, to: u32) -> Option<Trial> {
-        let of_adoptions = if task.is_hand_run() { instance.previous_rollout.as_deref() } else { None };
-        let options =
-            instance.rollout.as_ref().or(of_adoptions).map_or_else(UpgradeOptions::default, |rollout| rollout.options);
-        let (_, flow) = self.flow_of(instance, instance.specification(to).version)?;
-        self.is_autonomous(task).then(|| Trial { deadline_ms: ready_deadline_ms(flow, &options), only_adoption: false })
-    }
-
-    /// Builds the deployment for a worker at feature level 9; `None` if the task must stop.
-    pub fn task_deployment(&self, task: &Task) -> Option<Deployment> {
-        let instance = self.instance(&task.instance)?;
-        let secrets = self.resolver().listed_secrets(task);
-        let spec_of = |task: &Task| {
-            let declared = self.declared_secrets(instance, task.version);
-            let versions = declared.map(|name| (name.clone(), secrets.get(name).copied().unwrap_or(NO_SECRET_VALUE)));
-            Some(TaskSpec { secrets: versions.collect(), ..self.task_spec(task)? })
-        };
-        let fallback = |number| {
-            let mut earlier = task.clone();
-            earlier.set_spec(instance, number);
-            spec_of(&earlier)
-        };
-        let Terms { wave_wait, uses_window, trial } = task.terms();
-        let spec = spec_of(task)?;
-        // After a restore, a new task may find its project running.
-        let is_restart = match &task.deployment {
-            Some(record) => record.restart_revision > record.attempt,
-            None => task.revision > task.oldest_revision,
-        };
-        Some(Deployment {
-            fallbacks: task.fallback_specs(instance).filter_map(fallback).collect(),
-            attempt: task.attempt(),
-            restart_revision: task.deployment.as_ref().map_or(task.revision, |record| record.restart_revision),
-            keeps_containers: spec.runtime == COMPOSE_RUNTIME && !is_restart,
-            spec,
-            secrets,
-            wave_wait,
-            holds_adoption: self.holds_adoption(instance, task),
-            window: if uses_window { instance.window.clone() } else { None },
-            trial,
-            min_ready_ms: self.min_ready_ms(task),
-        })
     }
 }
 

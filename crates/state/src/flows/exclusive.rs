@@ -11,7 +11,10 @@
 use crate::flows::Flows;
 use crate::flows::options::{InstanceSpec, WhenLost};
 use crate::flows::record::Instance;
+use crate::flows::restore::adoption_reason;
+use crate::flows::tables::{Instances, Tasks};
 use crate::flows::tasks::Task;
+use crate::nodes::Nodes;
 use crate::nodes::record::{Closing, Node};
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::app::COMPOSE_RUNTIME;
@@ -19,6 +22,7 @@ use longshore_wire::heartbeat::LeaseGrant;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::level::{COMPOSE_FAILOVER_CHECK, FIRST};
 use longshore_wire::task::TaskStatus;
+use longshore_wire::topic::Commit;
 use longshore_wire::worker::{Fence, LEASE_WAIT_MS};
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::collections::BTreeSet;
@@ -63,38 +67,25 @@ impl Instance {
     }
 }
 
-impl Flows {
-    /// Checks that the tasks of this runtime can have the lease that failover needs. Below feature level 12, only the
-    /// worker refuses them.
-    pub(crate) fn check_failover(&self, runtime: &str, when_lost: WhenLost) -> Result<(), Failure> {
-        if runtime == COMPOSE_RUNTIME && when_lost == WhenLost::Replace && self.level() >= COMPOSE_FAILOVER_CHECK {
-            let message = "a Compose project cannot fail over to another worker; start or update the instance with `--when-lost wait` or `--on all`";
-            return Err(Failure::new(Code::Invalid, message));
-        }
-        Ok(())
-    }
+/// Answers which tasks get leases, and whose writes are still valid.
+#[derive(Clone, Copy)]
+pub struct Leases<'a> {
+    nodes: &'a Nodes,
+    instances: &'a Instances,
+    tasks: &'a Tasks,
+}
 
-    /// The shortest lease length among a worker's tasks, or the default if none has a lease.
-    pub fn shortest_lease(&self, worker: NodeId) -> LeaseLength {
-        self.leased_tasks(worker).map(|task| task.lease).min().unwrap_or_default()
-    }
-
-    /// The tasks for which a worker needs leases. Includes stopping tasks, because a drain may give them minutes to
-    /// exit.
-    pub fn leased_tasks(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
-        self.tasks_on(worker).filter(|task| task.has_lease() && (task.should_run() || task.status.is_some()))
-    }
-
+impl Leases<'_> {
     /// The task revisions for which a worker is granted leases now. Only tasks in its last report qualify. A later
     /// report without the task thus proves that it is not running, even if a start command is still in flight.
-    pub fn lease_grants(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<LeaseGrant> {
-        let is_open =
-            !self.is_waiting_for_old_leases() && self.nodes().node(worker).is_some_and(|node| node.closing.is_none());
+    pub fn grants(self, worker: NodeId, reported: &[TaskStatus]) -> Vec<LeaseGrant> {
+        let is_open = !self.nodes.is_waiting_for_old_leases()
+            && self.nodes.node(worker).is_some_and(|node| node.closing.is_none());
         if !is_open {
             return Vec::new();
         }
         let mut grants = Vec::new();
-        for task in self.leased_tasks(worker) {
+        for task in self.tasks.leased_on(worker) {
             let Some(status) = reported.iter().find(|status| status.task == task.id) else { continue };
             for revision in BTreeSet::from([task.oldest_revision, status.revision, task.revision]) {
                 if task.may_run(revision) {
@@ -103,6 +94,91 @@ impl Flows {
             }
         }
         grants
+    }
+
+    /// Checks that a node can be removed without the risk of a task running twice.
+    ///
+    /// # Errors
+    /// [`Code::Conflict`] with the tasks that may still be running there, and when their leases expire.
+    pub fn check_no_leases(self, node: &Node, now_ms: u64) -> Result<(), Failure> {
+        let running = || self.tasks.on(node.id).filter(|task| task.leased && !task.state().is_final());
+        let Some(longest) = running().map(|task| task.lease).max() else { return Ok(()) };
+        let tasks = running().map(|task| task.id.as_str()).take(MAX_LISTED_TASKS).collect::<Vec<_>>().join(", ");
+        let name = &node.name;
+        let message = if node.is_disconnected() {
+            let upcoming = Closing { revision: 0, until_ms: now_ms.saturating_add(LEASE_WAIT_MS) };
+            let when = node.closing.unwrap_or(upcoming).format_deadline(longest, now_ms);
+            format!(
+                "exclusive tasks may still run on '{name}' ({tasks}) until their leases expire {when}. The node cannot be removed until then, even with --force; the tasks will move automatically"
+            )
+        } else {
+            format!(
+                "exclusive tasks are running on '{name}' ({tasks}); move them first with `longshore node drain {name}`"
+            )
+        };
+        Err(Failure::new(Code::Conflict, message))
+    }
+
+    /// Checks that a write by an exclusive task is still allowed: the task revision in `fence` must not be known to
+    /// have exited, and the task must still hold the partition that `fence` names, if any.
+    pub(crate) fn check_fence(self, id: &TaskId, fence: Fence) -> Result<(), Failure> {
+        let reject = |reason: String| Err(Failure::new(Code::Conflict, format!("{reason}; nothing was written")));
+        let Some(task) = self.tasks.get(self.nodes, id).filter(|task| task.may_run(fence.revision)) else {
+            return reject(format!("lease {} of task {id} is no longer valid", fence.revision));
+        };
+        let Some((number, fencing_number)) = fence.partition else { return Ok(()) };
+        let held = task.partitions.get(&number).or_else(|| task.revoked.get(&number).map(|leaving| &leaving.fence));
+        if held != Some(&fencing_number) {
+            return reject(format!(
+                "task {id} does not hold partition {number} with the fencing number {fencing_number}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that a task only commits offsets of partitions that it holds, even if the write has no fencing number.
+    pub(crate) fn check_partition_holder(self, id: &TaskId, commit: &Commit) -> Result<(), Failure> {
+        let topic_of = |task: &Task| self.instances.get(&task.instance)?.topic.as_ref();
+        let Some(task) = self.tasks.get(self.nodes, id).filter(|task| topic_of(task) == Some(&commit.topic)) else {
+            return Ok(());
+        };
+        let is_foreign = |number: &u32| !task.partitions.contains_key(number) && !task.revoked.contains_key(number);
+        let Some(number) = commit.offsets.iter().map(|offset| offset.partition).find(is_foreign) else { return Ok(()) };
+        let message =
+            format!("task {id} does not hold partition {number} of topic '{}'; nothing was written", commit.topic);
+        Err(Failure::new(Code::Conflict, message))
+    }
+
+    /// Checks that the tasks of this runtime can have the lease that failover needs. Below feature level 12, only the
+    /// worker refuses them.
+    pub(crate) fn check_failover(self, runtime: &str, when_lost: WhenLost) -> Result<(), Failure> {
+        if runtime == COMPOSE_RUNTIME && when_lost == WhenLost::Replace && self.nodes.level() >= COMPOSE_FAILOVER_CHECK
+        {
+            let message = "a Compose project cannot fail over to another worker; start or update the instance with `--when-lost wait` or `--on all`";
+            return Err(Failure::new(Code::Invalid, message));
+        }
+        Ok(())
+    }
+
+    /// The reason why a restore is blocking this task, if it is.
+    pub fn restore_wait_reason(self, task: &Task) -> Option<String> {
+        if !task.should_run() {
+            return None;
+        }
+        if task.unconfirmed {
+            return Some(adoption_reason(&task.instance));
+        }
+        if !task.has_lease() || !self.nodes.is_waiting_for_old_leases() {
+            return None;
+        }
+        let seconds = LEASE_WAIT_MS / 1000;
+        Some(format!("no lease is granted in the first {seconds} s after a restore, until the old ones have expired"))
+    }
+}
+
+impl Flows {
+    pub const fn leases(&self) -> Leases<'_> {
+        Leases { nodes: self.nodes(), instances: &self.instances, tasks: &self.tasks }
     }
 
     /// Stops granting leases to those of these workers that are disconnected, so that their leases can expire.
@@ -145,50 +221,10 @@ impl Flows {
 
     /// Marks a worker's leased tasks as exited, if their lease length is at most `up_to`.
     fn expire_leased_tasks(&mut self, worker: NodeId, up_to: LeaseLength) {
-        let expired = self.tasks_on(worker).filter(|task| task.has_lease() && task.lease <= up_to);
+        let expired = self.tasks.on(worker).filter(|task| task.has_lease() && task.lease <= up_to);
         let instances: Vec<String> = expired.map(|task| task.instance.clone()).collect();
         for instance in &instances {
             self.mark_task_exited(instance, worker);
         }
-    }
-
-    /// Checks that a node can be removed without the risk of a task running twice.
-    ///
-    /// # Errors
-    /// [`Code::Conflict`] with the tasks that may still be running there, and when their leases expire.
-    pub fn check_no_leases(&self, node: &Node, now_ms: u64) -> Result<(), Failure> {
-        let running = || self.tasks_on(node.id).filter(|task| task.leased && !task.state().is_final());
-        let Some(longest) = running().map(|task| task.lease).max() else { return Ok(()) };
-        let tasks = running().map(|task| task.id.as_str()).take(MAX_LISTED_TASKS).collect::<Vec<_>>().join(", ");
-        let name = &node.name;
-        let message = if node.is_disconnected() {
-            let upcoming = Closing { revision: 0, until_ms: now_ms.saturating_add(LEASE_WAIT_MS) };
-            let when = node.closing.unwrap_or(upcoming).format_deadline(longest, now_ms);
-            format!(
-                "exclusive tasks may still run on '{name}' ({tasks}) until their leases expire {when}. The node cannot be removed until then, even with --force; the tasks will move automatically"
-            )
-        } else {
-            format!(
-                "exclusive tasks are running on '{name}' ({tasks}); move them first with `longshore node drain {name}`"
-            )
-        };
-        Err(Failure::new(Code::Conflict, message))
-    }
-
-    /// Checks that a write by an exclusive task is still allowed: the task revision in `fence` must not be known to
-    /// have exited, and the task must still hold the partition that `fence` names, if any.
-    pub(crate) fn check_fence(&self, id: &TaskId, fence: Fence) -> Result<(), Failure> {
-        let reject = |reason: String| Err(Failure::new(Code::Conflict, format!("{reason}; nothing was written")));
-        let Some(task) = self.task(id).filter(|task| task.may_run(fence.revision)) else {
-            return reject(format!("lease {} of task {id} is no longer valid", fence.revision));
-        };
-        let Some((number, fencing_number)) = fence.partition else { return Ok(()) };
-        let held = task.partitions.get(&number).or_else(|| task.revoked.get(&number).map(|leaving| &leaving.fence));
-        if held != Some(&fencing_number) {
-            return reject(format!(
-                "task {id} does not hold partition {number} with the fencing number {fencing_number}"
-            ));
-        }
-        Ok(())
     }
 }

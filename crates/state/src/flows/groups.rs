@@ -4,10 +4,12 @@
 //! **Invariant:** a task, and the data that it leaves, stay in their group when the worker is relabelled.
 
 use crate::flows::Flows;
-use crate::flows::data::Location;
+use crate::flows::data::{Location, Locations};
 use crate::flows::options::{Distribution, InstanceSpec};
 use crate::flows::record::Instance;
+use crate::flows::tables::{Instances, Tasks};
 use crate::flows::tasks::Task;
+use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use crate::outcome::Outcome;
@@ -88,17 +90,26 @@ impl Instance {
     }
 }
 
-impl Flows {
+/// Sorts tasks, data and workers into the groups of their instances.
+#[derive(Clone, Copy)]
+pub struct Grouping<'a> {
+    nodes: &'a Nodes,
+    instances: &'a Instances,
+    tasks: &'a Tasks,
+    locations: &'a Locations,
+}
+
+impl<'a> Grouping<'a> {
     /// The groups that have tasks or data.
-    pub(crate) fn groups<'a>(&'a self, instance: &'a Instance) -> Groups<'a> {
+    pub(crate) fn groups(self, instance: &'a Instance) -> Groups<'a> {
         let mut groups = Groups { instance, by_value: BTreeMap::new() };
         if instance.per.is_none() {
             let group = groups.entry(None);
-            group.tasks.extend(self.tasks_of_instance(&instance.name));
+            group.tasks.extend(self.tasks.of_instance(&instance.name));
             group.vacant = self.vacant_locations(instance);
             return groups;
         }
-        for task in self.tasks_of_instance(&instance.name) {
+        for task in self.tasks.of_instance(&instance.name) {
             groups.entry(self.task_group(instance, task)).tasks.push(task);
         }
         for location in self.vacant_locations(instance) {
@@ -108,10 +119,10 @@ impl Flows {
     }
 
     /// The groups that have tasks, data, or workers that match the selector.
-    pub(crate) fn groups_with_workers<'a>(&'a self, instance: &'a Instance) -> Groups<'a> {
+    pub(crate) fn groups_with_workers(self, instance: &'a Instance) -> Groups<'a> {
         let mut groups = self.groups(instance);
         if let Ok(selector) = Selector::parse_for_flow(&instance.selector) {
-            for node in self.nodes().workers().filter(|node| selector.matches(node, node.state)) {
+            for node in self.nodes.workers().filter(|node| selector.matches(node, node.state)) {
                 groups.entry(instance.group_of(node)).workers.push(node);
             }
         }
@@ -119,71 +130,106 @@ impl Flows {
     }
 
     /// The group that a task counts toward, whatever labels its worker has now.
-    pub fn task_group<'a>(&'a self, instance: &Instance, task: &'a Task) -> Option<&'a str> {
+    pub fn task_group(self, instance: &Instance, task: &'a Task) -> Option<&'a str> {
         self.recorded_group(instance, &task.group, task.node)
     }
 
-    pub(crate) fn location_group<'a>(&'a self, instance: &Instance, location: &'a Location) -> Option<&'a str> {
+    pub(crate) fn location_group(self, instance: &Instance, location: &'a Location) -> Option<&'a str> {
         self.recorded_group(instance, &location.group, location.node)
     }
 
-    /// A task or location from before its worker had the label belongs to the worker's current group.
-    fn recorded_group<'a>(&'a self, instance: &Instance, recorded: &'a Labels, node: NodeId) -> Option<&'a str> {
-        let label = instance.per.as_ref()?;
-        recorded.get(label).flatten().or_else(|| self.nodes().node(node)?.group(label))
-    }
-
     /// Whether a worker has the pinned data of a group that it has left.
-    pub(crate) fn is_pinned_to_other_group(&self, instance: &Instance, node: &Node) -> bool {
+    pub(crate) fn is_pinned_to_other_group(self, instance: &Instance, node: &Node) -> bool {
         instance.per.is_some()
-            && self.location_at(instance, node.id).is_some_and(|location| {
+            && self.locations.at(instance, node.id).is_some_and(|location| {
                 location.pinned && self.location_group(instance, location) != instance.group_of(node)
             })
     }
 
     /// Whether a task's worker no longer has the label value that the task was placed for.
-    pub(crate) fn has_left_group(&self, task: &Task) -> bool {
-        let Some(label) = self.stored_spec(task).and_then(|spec| spec.per.as_ref()) else { return false };
+    pub(crate) fn has_left_group(self, task: &Task) -> bool {
+        let Some(label) = self.instances.stored_spec(task).and_then(|spec| spec.per.as_ref()) else { return false };
         task.group
             .get(label)
-            .is_some_and(|value| value != self.nodes().node(task.node).and_then(|node| node.group(label)))
+            .is_some_and(|value| value != self.nodes.node(task.node).and_then(|node| node.group(label)))
     }
 
     /// Whether a worker has yet to begin stopping a task of a group that it has left. Until then it must not get its
     /// new labels, or the task would restart with them on the old group's data.
-    pub fn must_withhold_labels(&self, worker: NodeId, reported: &[TaskStatus]) -> bool {
-        let Some(node) = self.nodes().node(worker) else { return false };
+    pub fn must_withhold_labels(self, worker: NodeId, reported: &[TaskStatus]) -> bool {
+        let Some(node) = self.nodes.node(worker) else { return false };
         // An unassigned task has no specification any more, so only its recorded labels tell its group.
         let has_left = |task: &Task| task.group.pairs().any(|(label, value)| value != node.group(&label));
         let live = reported.iter().filter(|status| status.state != TaskState::Stopping && !status.state.is_final());
-        live.filter_map(|status| self.task(&status.task))
+        live.filter_map(|status| self.tasks.get(self.nodes, &status.task))
             .any(|task| task.node == worker && task.must_stop() && has_left(task))
+    }
+
+    /// The recorded data locations of an instance on workers where it currently has no task, in order of preference.
+    pub(crate) fn vacant_locations(self, instance: &Instance) -> Vec<&'a Location> {
+        let mut found = self.locations.of_instance(instance);
+        found.retain(|location| self.tasks.at(&instance.name, location.node).is_none());
+        found
+    }
+
+    /// The instance's data on `node`, if it does not belong to the group `value`.
+    pub(crate) fn data_of_other_group(
+        self,
+        instance: &Instance,
+        value: Option<&str>,
+        node: NodeId,
+    ) -> Option<&'a Location> {
+        self.locations.at(instance, node).filter(|location| self.location_group(instance, location) != value)
+    }
+
+    /// Whether a known group of the instance waits for reports after a restore.
+    pub(crate) fn awaits_adoption(self, instance: &Instance) -> bool {
+        let is_waiting = |group: &Group| {
+            let exists = !group.workers.is_empty() || !group.tasks.is_empty();
+            exists && group.value.is_some() && instance.is_adopting(group.value)
+        };
+        instance.adopt_after.is_some()
+            && (instance.per.is_none() || self.groups_with_workers(instance).iter().any(is_waiting))
+    }
+
+    /// A task or location from before its worker had the label belongs to the worker's current group.
+    fn recorded_group(self, instance: &Instance, recorded: &'a Labels, node: NodeId) -> Option<&'a str> {
+        let label = instance.per.as_ref()?;
+        recorded.get(label).flatten().or_else(|| self.nodes.node(node)?.group(label))
+    }
+}
+
+impl Flows {
+    pub const fn grouping(&self) -> Grouping<'_> {
+        Grouping { nodes: self.nodes(), instances: &self.instances, tasks: &self.tasks, locations: &self.locations }
     }
 
     /// Changes labels, and unassigns the tasks whose workers leave their groups. The placer would do that a moment
     /// later, but in between one site's task would get the secrets and connections of another.
     pub(crate) fn relabel(&mut self, nodes: &[NodeId], set: &Labels, removed: &[String]) -> Outcome {
         let reply = self.nodes_mut().set_labels(nodes, set, removed)?;
-        let tasks = nodes.iter().flat_map(|node| self.tasks_on(*node));
-        let leaving = tasks.filter(|task| self.has_left_group(task) && !task.is_done() && !self.is_ended_job(task));
+        let tasks = nodes.iter().flat_map(|node| self.tasks.on(*node));
+        let leaving = tasks.filter(|task| {
+            self.grouping().has_left_group(task) && !task.is_done() && !self.ended_jobs().has_ended(task)
+        });
         for task in leaving.cloned().collect::<Vec<_>>() {
-            self.insert_task(Task { assigned: false, ..task });
+            self.tasks.insert(Task { assigned: false, ..task });
         }
         Ok(reply)
     }
 
     /// Binds the tasks and data from before an instance had `--per` to the current groups of their workers.
     pub(crate) fn record_groups(&mut self, name: &str, per: Option<&str>) {
-        let (Some(instance), Some(label)) = (self.instance(name), per) else { return };
-        let unbound = self.vacant_locations(instance).into_iter().filter(|it| it.group.get(label).is_none());
+        let (Some(instance), Some(label)) = (self.instances.get(name), per) else { return };
+        let unbound = self.grouping().vacant_locations(instance).into_iter().filter(|it| it.group.get(label).is_none());
         for location in unbound.cloned().collect::<Vec<_>>() {
             let group = with_group(&location.group, per, self.nodes().node(location.node));
             self.locations.insert(Location { group, ..location });
         }
-        let unbound = self.tasks_of_instance(name).filter(|task| task.group.get(label).is_none());
+        let unbound = self.tasks.of_instance(name).filter(|task| task.group.get(label).is_none());
         for task in unbound.cloned().collect::<Vec<_>>() {
             let group = with_group(&task.group, per, self.nodes().node(task.node));
-            self.insert_task(Task { group, ..task });
+            self.tasks.insert(Task { group, ..task });
         }
     }
 }

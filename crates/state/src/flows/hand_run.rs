@@ -4,7 +4,6 @@
 use crate::flows::Flows;
 use crate::flows::options::StartFlags;
 use crate::flows::record::Instance;
-use crate::flows::restore::instance_of;
 use crate::flows::rollout::{Rollout, RolloutState, Track};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
@@ -12,7 +11,6 @@ use crate::outcome::ApplyContext;
 use longshore_wire::adoption::AdoptionStage;
 use longshore_wire::deployment::{Phase, WaveWait};
 use longshore_wire::level::ADOPTION_WAVES;
-use longshore_wire::task::{DesiredNodeState, TaskStatus};
 use longshore_wire::{Code, Failure, NodeId};
 
 /// The number of the specification "hand-run". It is never stored, and comes before all others.
@@ -49,17 +47,12 @@ impl Task {
         self.is_hand_run() && !(self.waits_for_wave() && self.has_current_terms())
     }
 
-    fn has_terms_for_adoption(&self) -> bool {
+    pub(super) fn has_terms_for_adoption(&self) -> bool {
         self.deployment.as_ref().is_some_and(|record| record.previous_spec == HAND_RUN_SPEC)
     }
 }
 
 impl Flows {
-    /// See [`Deployment::holds_adoption`](longshore_wire::deployment::Deployment::holds_adoption).
-    pub(super) fn holds_adoption(&self, instance: &Instance, task: &Task) -> bool {
-        self.level() >= ADOPTION_WAVES && self.adopts_project(instance, task.version) && !task.has_terms_for_adoption()
-    }
-
     /// Returns the task whose refused adoption has made a rollout fail, if that is the cause.
     pub fn refusing_task(&self, rollout: &Rollout) -> Option<&Task> {
         self.task(rollout.failed_task.as_ref()?).filter(|task| task.has_refused_adoption())
@@ -75,7 +68,7 @@ impl Flows {
 
     /// Follows a task that has reported a switch to or from a hand-run project.
     pub(super) fn track_adoption(&mut self, ctx: ApplyContext, name: &str, worker: NodeId) {
-        let Some(task) = self.task_at(name, worker).filter(|task| task.should_run()) else { return };
+        let Some(task) = self.tasks.at(name, worker).filter(|task| task.should_run()) else { return };
         if task.is_hand_run() == task.has_terms_for_adoption() {
             return;
         }
@@ -87,7 +80,11 @@ impl Flows {
             task.turn.take_if(|turn| turn.result.is_none() && !is_undone);
             let record = task.reissue(task.revision);
             (record.previous_spec, record.wave_wait) = (HAND_RUN_SPEC, WaveWait::Always);
-            if self.instance(name).is_some_and(|instance| self.missed_rollout(instance, Track::Spec).is_none()) {
+            if self
+                .instances
+                .get(name)
+                .is_some_and(|instance| self.catch_ups().missed_rollout(instance, Track::Spec).is_none())
+            {
                 self.open_adoption_waves(ctx, name, &StartFlags::default());
             }
             self.outdate_plans(ctx, name);
@@ -95,25 +92,25 @@ impl Flows {
             (record.previous_spec, record.previous_version) = (number, version);
             self.track_running_spec(&mut task);
         }
-        self.insert_task(task);
+        self.tasks.insert(task);
     }
 
     /// Applies the flags of a start to the instance's adoptions, unless those of an earlier rollout continue.
     pub(super) fn start_adoptions(&mut self, ctx: ApplyContext, name: &str, flags: &StartFlags) {
         let adopts =
-            |instance: &Instance| instance.rollout.is_none() && self.adopts_project(instance, instance.version);
-        if self.level() >= ADOPTION_WAVES && self.instance(name).is_some_and(adopts) {
+            |instance: &Instance| instance.rollout.is_none() && self.apps.adopts_project(instance, instance.version);
+        if self.level() >= ADOPTION_WAVES && self.instances.get(name).is_some_and(adopts) {
             self.open_adoption_waves(ctx, name, flags);
         }
     }
 
     /// Gives an instance that has had no rollout the waves in which its adoptions take their turns.
     fn open_adoption_waves(&mut self, ctx: ApplyContext, name: &str, flags: &StartFlags) {
-        let Some(instance) = self.instances.get(name).cloned() else { return };
+        let Some(instance) = self.instances.by_name.get(name).cloned() else { return };
         let options = flags.options.over(instance.rollout_defaults.options());
         let waves = self.new_rollout(ctx, &instance, instance.spec(), options);
         let waves = Rollout { state: RolloutState::Complete, now: flags.gates.now, ..waves };
-        self.modify_instance(name, |instance| instance.previous_rollout = Some(Box::new(waves)));
+        self.instances.modify(name, |instance| instance.previous_rollout = Some(Box::new(waves)));
     }
 
     /// Checks that a return to the specification `to` ends no task that has taken the place of a hand-run project.
@@ -125,7 +122,7 @@ impl Flows {
                 let was_restored = self.cluster().is_some_and(|cluster| cluster.lost_history.is_some());
                 let is_unknown = self.level().min(node.supported_level()) < ADOPTION_WAVES
                     || (was_restored && task.status.is_none());
-                is_unknown && self.adopts_project(instance, task.version)
+                is_unknown && self.apps.adopts_project(instance, task.version)
             }
         };
         if !self.moves().moves_tasks(instance, to) {
@@ -133,23 +130,13 @@ impl Flows {
         }
         let name = &instance.name;
         let leaving = self.moves().workers_leaving(instance, to);
-        let mut tasks = leaving.into_iter().filter_map(|id| self.task_at(name, id).zip(self.nodes().node(id)));
+        let mut tasks = leaving.into_iter().filter_map(|id| self.tasks.at(name, id).zip(self.nodes().node(id)));
         let Some((task, node)) = tasks.find(may_have_adopted) else { return Ok(()) };
         let message = format!(
             "going back to the earlier placement would end task {} on '{}', and with it the project that it has adopted; name the version and the workers that you want, in `longshore apply` or `longshore flow update {name} --app-version VERSION --where SELECTOR`",
             task.id, node.name
         );
         Err(Failure::new(Code::Conflict, message))
-    }
-
-    /// Whether a reported task has adopted a project, and has no record because of a restore. It keeps running until its
-    /// instance has a task on that worker again, or the worker is drained.
-    pub fn is_unmanaged(&self, worker: NodeId, status: &TaskStatus) -> bool {
-        let stage = status.deployment.as_ref().and_then(|reported| reported.adoption);
-        stage.is_some_and(|stage| stage != AdoptionStage::HandRun)
-            && self.is_lost_revision(status.revision)
-            && self.task_at(instance_of(&status.task), worker).is_none()
-            && self.nodes().node(worker).is_some_and(|node| node.desired_state != DesiredNodeState::Drained)
     }
 }
 

@@ -1,19 +1,13 @@
 //! Starts, pauses, resumes and stops instances, and builds the specifications that workers run.
 
 use crate::flows::Flows;
-use crate::flows::apps::app_not_found;
-use crate::flows::numbered_specs::Specification;
 use crate::flows::options::{Canary, Distribution, InstanceSpec, RolloutDefaults, WhenLost};
-use crate::flows::record::{AppVersion, DesiredInstanceState, Instance};
-use crate::flows::tasks::Task;
+use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::app::{Flow, check_name};
-use longshore_wire::data::{DataPolicy, DataSpec};
 use longshore_wire::deployment::Window;
 use longshore_wire::level::{DURABLE_WORKERS, TASK_CONFIG};
-use longshore_wire::settings::TaskSettings;
-use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, NodeId};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,13 +22,13 @@ impl Flows {
     pub(crate) fn start_instance(&mut self, ctx: ApplyContext, spec: &InstanceSpec) -> Outcome {
         let name = &spec.instance;
         self.check_syntax(spec)?;
-        let app = self.requested_version(spec)?;
+        let app = self.apps.requested_version(spec)?;
         let flow = app.manifest.flows.get(&spec.flow).ok_or_else(|| flow_not_found(spec, &app.manifest.flows))?;
-        self.check_name_is_free(name)?;
+        self.instances.check_name_is_free(name)?;
         check_args(spec, flow)?;
         super::topics::check_declared(spec.topic.as_deref(), flow, app.version)?;
         let when_lost = resolve_when_lost(spec, flow)?;
-        self.check_failover(app.manifest.runtime_of(flow), when_lost)?;
+        self.leases().check_failover(app.manifest.runtime_of(flow), when_lost)?;
         let lease = super::exclusive::lease_length(spec, when_lost)?;
         check_settings(spec.window.as_ref(), &spec.rollout_defaults, when_lost)?;
         let flags = spec.flags.clone().unwrap_or_default();
@@ -80,43 +74,19 @@ impl Flows {
             plan_revision: 0,
             delivery: Default::default(),
         };
-        self.check_data_from(&instance, version)?;
+        self.catalog().check_data_from(&instance, version)?;
         instance.revision = self.next_revision(ctx);
         if self.level() >= TASK_CONFIG {
-            self.add_first_spec(&mut instance);
+            self.specs().add_first(&mut instance);
         }
-        self.inherit_adoption(&mut instance);
+        self.instances.inherit_adoption(&mut instance);
         self.store_started(ctx, instance, &flags)?;
         self.start_adoptions(ctx, name, &flags);
         self.record_groups(name, spec.per.as_deref());
         self.prefer_lost_run_worker(name);
         self.update_pins(name);
         self.prune_stopped_instances();
-        Ok(Reply::Started { revision: self.find_instance(name)?.revision, version })
-    }
-
-    fn add_first_spec(&self, instance: &mut Instance) {
-        let Instance { revision, version, .. } = *instance;
-        let chosen_revision = if self.has_legacy_rollouts() { 0 } else { revision };
-        let first =
-            Specification { secrets: revision, chosen_revision, ..instance.specification(version).into_owned() };
-        instance.spec = Some(instance.add_spec(first));
-    }
-
-    fn check_name_is_free(&self, name: &str) -> Result<(), Failure> {
-        if self.instance(name).is_some_and(|existing| existing.desired_state != DesiredInstanceState::Stopped) {
-            let message = format!("instance '{name}' already exists; stop it, or choose another name with `--name`");
-            return Err(Failure::new(Code::Conflict, message));
-        }
-        Ok(())
-    }
-
-    fn requested_version(&self, spec: &InstanceSpec) -> Result<&AppVersion, Failure> {
-        let app = self.app(&spec.app).ok_or_else(|| app_not_found(&spec.app))?;
-        let missing =
-            || format!("the app '{0}' does not have the requested version; see `longshore app show {0}`", spec.app);
-        let version = spec.version.map_or(app.newest(), |version| app.versions.get(&version));
-        version.ok_or_else(|| Failure::new(Code::NotFound, missing()))
+        Ok(Reply::Started { revision: self.instances.find(name)?.revision, version })
     }
 
     fn check_syntax(&self, spec: &InstanceSpec) -> Result<(), Failure> {
@@ -132,12 +102,16 @@ impl Flows {
     fn prune_stopped_instances(&mut self) {
         let is_finished = |instance: &&Instance| {
             instance.desired_state == DesiredInstanceState::Stopped
-                && self.tasks_of_instance(&instance.name).next().is_none()
+                && self.tasks.of_instance(&instance.name).next().is_none()
         };
-        let finished: BTreeSet<_> =
-            self.instances().filter(is_finished).map(|instance| (instance.revision, instance.name.clone())).collect();
+        let finished: BTreeSet<_> = self
+            .instances
+            .iter()
+            .filter(is_finished)
+            .map(|instance| (instance.revision, instance.name.clone()))
+            .collect();
         for (_, name) in finished.into_iter().rev().skip(MAX_STOPPED_INSTANCES) {
-            self.instances.remove(&name);
+            self.instances.by_name.remove(&name);
         }
     }
 
@@ -148,111 +122,24 @@ impl Flows {
         name: &str,
         desired_state: DesiredInstanceState,
     ) -> Outcome {
-        if self.find_instance(name)?.desired_state == desired_state {
+        if self.instances.find(name)?.desired_state == desired_state {
             return Ok(Reply::Done);
         }
-        let mut instance = Instance { desired_state, ..self.active_instance(name)?.clone() };
+        let mut instance = Instance { desired_state, ..self.instances.find_active(name)?.clone() };
         if desired_state == DesiredInstanceState::Stopped {
-            self.remember_tasks(&mut instance);
+            self.new_tasks().remember_tasks(&mut instance);
         }
-        self.instances.insert(name.to_owned(), Arc::new(instance));
+        self.instances.insert(instance);
         self.outdate_plans(ctx, name);
         let new_revision = self.next_revision(ctx);
-        let nodes: Vec<NodeId> = self.tasks_of_instance(name).map(|task| task.node).collect();
+        let nodes: Vec<NodeId> = self.tasks.of_instance(name).map(|task| task.node).collect();
         for node in nodes {
-            self.modify_task(name, node, |task| match desired_state {
+            self.tasks.modify(name, node, |task| match desired_state {
                 DesiredInstanceState::Stopped => task.assigned = false,
                 DesiredInstanceState::Running | DesiredInstanceState::Paused => task.update = new_revision,
             });
         }
         Ok(Reply::Done)
-    }
-
-    /// Looks up an instance by name.
-    ///
-    /// # Errors
-    /// [`Code::NotFound`] if it does not exist.
-    pub fn find_instance(&self, name: &str) -> Result<&Instance, Failure> {
-        let missing =
-            || Failure::new(Code::NotFound, format!("there is no instance '{name}'; see `longshore flow list`"));
-        self.instance(name).ok_or_else(missing)
-    }
-
-    /// Like [`Self::find_instance`], but fails if the instance is stopped.
-    pub(crate) fn active_instance(&self, name: &str) -> Result<&Instance, Failure> {
-        let instance = self.find_instance(name)?;
-        if instance.desired_state == DesiredInstanceState::Stopped {
-            let message = format!("the instance '{name}' is stopped; start it again with `longshore flow start`");
-            return Err(Failure::new(Code::Conflict, message));
-        }
-        Ok(instance)
-    }
-
-    pub(crate) fn modify_instance(&mut self, name: &str, change: impl FnOnce(&mut Instance)) {
-        if let Some(instance) = self.instances.get_mut(name) {
-            change(Arc::make_mut(instance));
-        }
-    }
-
-    /// Looks up an app version and the instance's flow in it.
-    pub(crate) fn flow_of(&self, instance: &Instance, version: u32) -> Option<(&AppVersion, &Flow)> {
-        let app = self.app(&instance.app)?.versions.get(&version)?;
-        Some((app, app.manifest.flows.get(&instance.flow)?))
-    }
-
-    /// The arguments of an instance, with defaults filled in.
-    pub fn args_of(&self, instance: &Instance) -> BTreeMap<String, Value> {
-        let flow = self.flow_of(instance, instance.version);
-        flow.map_or_else(|| instance.args.clone(), |(_, flow)| fill_args(&instance.args, flow))
-    }
-
-    /// Builds the specification that a worker needs to run a task; `None` if the task must stop.
-    pub fn task_spec(&self, task: &Task) -> Option<TaskSpec> {
-        if !task.should_run() {
-            return None;
-        }
-        let instance = self.instance(&task.instance)?;
-        let (app, flow) = self.flow_of(instance, task.version)?;
-        let spec = instance.specification(task.spec());
-        // A version that may still be rolled back must not make the data disposable.
-        let policy = if flow.data == DataPolicy::Scratch { self.data_policy(instance) } else { flow.data };
-        let data_from = self.data_source(instance, task.version).map(str::to_owned);
-        Some(TaskSpec {
-            task: task.id.clone(),
-            revision: task.revision,
-            update: task.update,
-            instance: instance.name.clone(),
-            app: instance.app.clone(),
-            version: task.version,
-            digest: app.digest,
-            flow: instance.flow.clone(),
-            runtime: app.manifest.runtime_of(flow).clone(),
-            settings: TaskSettings { data_from, ..flow.settings.clone() },
-            args: fill_args(&spec.args, flow),
-            run_request: task.run_request,
-            secrets: self.resolver().task_secrets(task),
-            data: DataSpec {
-                policy,
-                chosen_revision: spec.chosen_revision,
-                app_removed: self.last_removal(&instance.app),
-                group: task.group.clone(),
-                previous_group: task.previous_group.clone(),
-            },
-            paused: instance.desired_state == DesiredInstanceState::Paused,
-            exclusive: task.leased,
-            partitions: task.partitions.clone(),
-            topic: instance.topic.clone(),
-            long_running: spec.long_running,
-            site_digest: self.site_digest(instance, task.version, task.node),
-        })
-    }
-
-    /// The longest stop timeout among a worker's tasks, in milliseconds.
-    pub fn longest_stop_timeout(&self, worker: longshore_wire::NodeId) -> Option<u64> {
-        let timeout = |task: &Task| {
-            self.flow_of(self.instance(&task.instance)?, task.running_version())?.1.settings.stop_timeout_ms
-        };
-        self.desired_tasks_on(worker).filter_map(timeout).max()
     }
 }
 

@@ -17,7 +17,6 @@ mod waves;
 
 use crate::flows::Flows;
 use longshore_wire::data::is_default;
-use longshore_wire::level::PLANNED_ROLLOUTS;
 use longshore_wire::{NodeId, TaskId};
 use serde::{Deserialize, Serialize};
 
@@ -46,9 +45,25 @@ pub struct WaveResult {
     pub(crate) failed_task: Option<TaskId>,
 }
 
+/// Reads the state by the frozen rules.
+#[derive(Clone, Copy)]
+pub(crate) struct LegacyRules<'a> {
+    flows: &'a Flows,
+}
+
 impl Flows {
-    /// Whether the cluster's feature level is below 10, so that the rules of this module apply.
-    pub(crate) fn has_legacy_rollouts(&self) -> bool {
-        self.level() < PLANNED_ROLLOUTS
+    pub(crate) const fn legacy(&self) -> LegacyRules<'_> {
+        LegacyRules { flows: self }
+    }
+}
+
+/// Changes the state by the frozen rules.
+pub(crate) struct LegacyCommands<'a> {
+    flows: &'a mut Flows,
+}
+
+impl Flows {
+    pub(crate) const fn legacy_mut(&mut self) -> LegacyCommands<'_> {
+        LegacyCommands { flows: self }
     }
 }

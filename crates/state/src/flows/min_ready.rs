@@ -4,6 +4,7 @@
 use crate::flows::Flows;
 use crate::flows::record::Instance;
 use crate::flows::rollout::RolloutState;
+use crate::flows::tables::Instances;
 use crate::flows::tasks::Task;
 use longshore_wire::NodeId;
 use longshore_wire::deployment::MIN_READY_TIME_MS;
@@ -13,11 +14,11 @@ use std::collections::BTreeSet;
 /// A warning names at most this many workers.
 const MAX_NAMED_WORKERS: usize = 5;
 
-impl Flows {
+impl Instances {
     /// A task's `min_ready`: that of the rollout which has changed it last, or else the stored one. If a rollout of a
     /// specification and one of secrets both judge its process, the longer time applies. `None` means the default.
     pub fn min_ready_ms(&self, task: &Task) -> Option<u64> {
-        let instance = self.instance(&task.instance)?;
+        let instance = self.get(&task.instance)?;
         let record = task.deployment.as_deref();
         let secrets_revision = record.and_then(|record| record.secret_update).map_or(0, |update| update.revision);
         let is_deployment_latest =
@@ -30,7 +31,9 @@ impl Flows {
         let times = of_spec.into_iter().chain(of_secrets).map(|rollout| rollout.options.min_ready_ms);
         times.max_by_key(|time| time.unwrap_or(MIN_READY_TIME_MS)).unwrap_or_else(|| instance.own_min_ready_ms())
     }
+}
 
+impl Flows {
     /// Warns of the workers that would ignore the `min_ready` of a new rollout, or else the stored one. `before` is
     /// `None` for a new instance, and `joining` are the workers that have yet to get a task.
     pub fn min_ready_warning(&self, before: Option<&Instance>, after: &Instance, joining: &[NodeId]) -> Option<String> {

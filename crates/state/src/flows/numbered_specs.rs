@@ -8,7 +8,10 @@ use crate::flows::instances::fill_args;
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
 use crate::flows::rollout::{Rollout, VersionWarning};
+use crate::flows::sites::SiteDirs;
+use crate::flows::tables::{Apps, Tasks};
 use crate::flows::tasks::Task;
+use crate::nodes::Nodes;
 use crate::outcome::ApplyContext;
 use longshore_wire::data::is_default;
 use longshore_wire::level::TASK_CONFIG;
@@ -172,70 +175,41 @@ impl Instance {
     }
 }
 
-impl Flows {
-    /// The stored specification of an assigned task.
-    pub(super) fn stored_spec(&self, task: &Task) -> Option<&Specification> {
-        if !task.assigned {
-            return None;
-        }
-        let instance = self.instance(&task.instance)?;
-        instance.specs.get(&task.spec())
-    }
+/// Compares the specifications of an instance, and decides which of them it retains.
+#[derive(Clone, Copy)]
+pub(crate) struct Specs<'a> {
+    pub(super) nodes: &'a Nodes,
+    pub(super) apps: &'a Apps,
+    pub(super) tasks: &'a Tasks,
+    pub(super) site_dirs: SiteDirs<'a>,
+}
 
-    /// Whether a task must be restarted to move from its specification to `to`.
-    pub(crate) fn needs_restart(&self, instance: &Instance, task: &Task, to: &Specification) -> bool {
-        let from = instance.specification(task.spec());
-        // A new secret value does not rerun completed work. A task that is withheld from its worker has no process to
-        // restart, and would fail every wave.
-        let is_withheld = || task.current_status().is_none() && self.resolver().secret_error(task).is_some();
-        self.work_differs(instance, &from, to)
-            || (task.state() != TaskState::Complete && self.pinned_secrets_differ(task, &from, to) && !is_withheld())
-    }
-
+impl Specs<'_> {
     /// Whether a process of specification `from` must be replaced to run `to`, at any site. A version that changes only
     /// files which the flow does not watch keeps the process.
-    pub(crate) fn process_differs(&self, instance: &Instance, from: u32, to: u32) -> bool {
-        let sites = |number| self.site_digests(instance, instance.specification(number).version);
+    pub(crate) fn process_differs(self, instance: &Instance, from: u32, to: u32) -> bool {
+        let sites = |number| self.site_dirs.digests(instance, instance.specification(number).version);
         self.shared_workload_differs(instance, from, to) || sites(from) != sites(to)
     }
 
     /// Like [`Flows::process_differs`], at the site of one worker.
-    pub(crate) fn process_differs_on(&self, instance: &Instance, worker: NodeId, from: u32, to: u32) -> bool {
-        let site = |number| self.site_digest(instance, instance.specification(number).version, worker);
+    pub(crate) fn process_differs_on(self, instance: &Instance, worker: NodeId, from: u32, to: u32) -> bool {
+        let site = |number| self.site_dirs.digest(instance, instance.specification(number).version, worker);
         self.shared_workload_differs(instance, from, to) || site(from) != site(to)
     }
 
-    fn shared_workload_differs(&self, instance: &Instance, from: u32, to: u32) -> bool {
-        let workload = |number: u32| {
-            let spec = instance.specification(number);
-            let (app, flow) = self.flow_of(instance, spec.version)?;
-            let files = flow.settings.watch_digest.is_none().then_some(app.version);
-            Some((files, app.manifest.runtime_of(flow), &flow.settings, &flow.secrets, fill_args(&spec.args, flow)))
-        };
-        workload(from) != workload(to)
-    }
-
-    /// Whether a rollout to specification `to` would replace a task's process.
-    pub(crate) fn would_restart(&self, instance: &Instance, task: &Task, to: u32) -> bool {
-        let is_of_series = instance.unfinished_rollout().is_some_and(|last| task.attempt() >= last.first_revision);
-        let is_retried = is_of_series && task.change().is_none() && self.verdict(task).is_failing();
-        // A worker below feature level 9 restarts a task for every new version, whatever the flow watches.
-        let is_replaced = !self.can_stage(task.node) && task.running_version() != instance.specification(to).version;
-        is_retried || is_replaced || self.process_differs_on(instance, task.node, task.running_spec(), to)
-    }
-
     /// Whether the specifications differ in version, or in an argument after defaults are filled in.
-    pub(crate) fn work_differs(&self, instance: &Instance, from: &Specification, to: &Specification) -> bool {
-        let filled = |spec: &Specification| Some(fill_args(&spec.args, self.flow_of(instance, spec.version)?.1));
+    pub(crate) fn work_differs(self, instance: &Instance, from: &Specification, to: &Specification) -> bool {
+        let filled = |spec: &Specification| Some(fill_args(&spec.args, self.apps.flow_of(instance, spec.version)?.1));
         from.version != to.version || (from.args != to.args && filled(from) != filled(to))
     }
 
     /// Returns a copy of the instance in which the specifications that were only derived from its fields are stored
     /// explicitly, if the feature level allows that.
-    pub(crate) fn with_stored_specs(&self, instance: &Instance) -> Instance {
+    pub(crate) fn with_stored_specs(self, instance: &Instance) -> Instance {
         let mut copy = instance.clone();
-        if instance.specs.is_empty() && self.level() >= TASK_CONFIG {
-            let used = self.specs_in_use(instance).into_iter();
+        if instance.specs.is_empty() && self.nodes.level() >= TASK_CONFIG {
+            let used = self.in_use(instance).into_iter();
             copy.specs = used.map(|number| (number, instance.specification(number).into_owned())).collect();
             copy.spec = Some(instance.version);
             copy.previous_spec = instance.previous;
@@ -245,8 +219,8 @@ impl Flows {
 
     /// Removes unused specifications beyond [`MAX_UNUSED_SPECS`]. The newest is always retained, so numbers are never
     /// reused.
-    pub(crate) fn prune_specs(&self, instance: &mut Instance) {
-        let used = self.specs_in_use(instance);
+    pub(crate) fn prune(self, instance: &mut Instance) {
+        let used = self.in_use(instance);
         let unused = instance.specs.keys().rev().filter(|number| !used.contains(number));
         for number in unused.skip(MAX_UNUSED_SPECS).copied().collect::<Vec<_>>() {
             instance.specs.remove(&number);
@@ -254,24 +228,85 @@ impl Flows {
     }
 
     /// The numbers of the specifications needed by the instance, its assigned tasks, its rollout or a rollback.
-    pub(super) fn specs_in_use(&self, instance: &Instance) -> BTreeSet<u32> {
-        let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.assigned);
+    pub(crate) fn in_use(self, instance: &Instance) -> BTreeSet<u32> {
+        let tasks = self.tasks.of_instance(&instance.name).filter(|task| task.assigned);
         let tasks = tasks.flat_map(|task| [task.spec(), task.running_spec()]);
         let target = instance.unfinished_rollout().map(Rollout::spec);
         tasks
             .chain([instance.spec()])
             .chain(instance.previous_spec())
             .chain(target)
-            .chain(self.started_specs(instance))
+            .chain(self.started(instance))
             .collect()
     }
 
     /// The specifications that are retained for the next tasks of the workers which had started them.
-    pub(crate) fn started_specs(&self, instance: &Instance) -> BTreeSet<u32> {
-        if self.has_legacy_rollouts() {
+    pub(crate) fn started(self, instance: &Instance) -> BTreeSet<u32> {
+        if self.nodes.has_legacy_rollouts() {
             return BTreeSet::new();
         }
         instance.started_specs.values().copied().chain(instance.stopped_tasks.values().map(|task| task.spec)).collect()
+    }
+
+    pub(crate) fn add_first(self, instance: &mut Instance) {
+        let Instance { revision, version, .. } = *instance;
+        let chosen_revision = if self.nodes.has_legacy_rollouts() { 0 } else { revision };
+        let first =
+            Specification { secrets: revision, chosen_revision, ..instance.specification(version).into_owned() };
+        instance.spec = Some(instance.add_spec(first));
+    }
+
+    /// Makes the target of a complete rollout the instance's current specification.
+    pub(crate) fn make_current(self, instance: &mut Instance, to: u32) {
+        if to == instance.spec() {
+            return;
+        }
+        if self.work_differs(instance, &instance.specification(instance.spec()), &instance.specification(to)) {
+            instance.completed = 0;
+            instance.completed_by_group.clear();
+            instance.completed_partitions.clear();
+        }
+        instance.previous = Some(instance.version);
+        instance.previous_spec = instance.spec;
+        instance.set_spec(to);
+    }
+
+    fn shared_workload_differs(self, instance: &Instance, from: u32, to: u32) -> bool {
+        let workload = |number: u32| {
+            let spec = instance.specification(number);
+            let (app, flow) = self.apps.flow_of(instance, spec.version)?;
+            let files = flow.settings.watch_digest.is_none().then_some(app.version);
+            Some((files, app.manifest.runtime_of(flow), &flow.settings, &flow.secrets, fill_args(&spec.args, flow)))
+        };
+        workload(from) != workload(to)
+    }
+}
+
+impl Flows {
+    pub(crate) const fn specs(&self) -> Specs<'_> {
+        Specs { nodes: self.nodes(), apps: &self.apps, tasks: &self.tasks, site_dirs: self.site_dirs() }
+    }
+
+    /// Whether a task must be restarted to move from its specification to `to`.
+    pub(crate) fn needs_restart(&self, instance: &Instance, task: &Task, to: &Specification) -> bool {
+        let from = instance.specification(task.spec());
+        // A new secret value does not rerun completed work. A task that is withheld from its worker has no process to
+        // restart, and would fail every wave.
+        let is_withheld = || task.current_status().is_none() && self.resolver().secret_error(task).is_some();
+        self.specs().work_differs(instance, &from, to)
+            || (task.state() != TaskState::Complete
+                && self.resolver().pinned_secrets_differ(task, &from, to)
+                && !is_withheld())
+    }
+
+    /// Whether a rollout to specification `to` would replace a task's process.
+    pub(crate) fn would_restart(&self, instance: &Instance, task: &Task, to: u32) -> bool {
+        let is_of_series = instance.unfinished_rollout().is_some_and(|last| task.attempt() >= last.first_revision);
+        let is_retried = is_of_series && task.change().is_none() && self.verdicts().of(task).is_failing();
+        // A worker below feature level 9 restarts a task for every new version, whatever the flow watches.
+        let is_replaced =
+            !self.nodes().can_stage(task.node) && task.running_version() != instance.specification(to).version;
+        is_retried || is_replaced || self.specs().process_differs_on(instance, task.node, task.running_spec(), to)
     }
 
     /// Chooses every specification again, in the same order, so that each may start on data from before now.
@@ -282,7 +317,7 @@ impl Flows {
             for spec in specs {
                 spec.chosen_revision = self.next_revision(ctx);
             }
-            self.modify_instance(&instance.name.clone(), |stored| *stored = instance);
+            self.instances.modify(&instance.name.clone(), |stored| *stored = instance);
         }
     }
 }

@@ -3,8 +3,12 @@
 //! It is measured by the cluster's clock, so it also passes while the worker is offline or its clock is wrong.
 
 use crate::flows::Flows;
-use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::catalog::Catalog;
+use crate::flows::groups::Grouping;
+use crate::flows::record::Instance;
+use crate::flows::tables::{Apps, Tasks};
 use crate::flows::tasks::Task;
+use crate::nodes::Nodes;
 use longshore_wire::level::BACKUPS;
 use longshore_wire::schedule::{RunResult, ScheduleStatus};
 use longshore_wire::task::TaskStatus;
@@ -23,11 +27,21 @@ pub struct OverdueRun<'a> {
     pub since_ms: u64,
 }
 
-impl Flows {
+/// Measures the time since scheduled tasks last succeeded.
+#[derive(Clone, Copy)]
+pub struct Overdue<'a> {
+    nodes: &'a Nodes,
+    apps: &'a Apps,
+    tasks: &'a Tasks,
+    catalog: Catalog<'a>,
+    grouping: Grouping<'a>,
+}
+
+impl<'a> Overdue<'a> {
     /// An instance's overdue runs. Those of a paused or stopped task count too, since either is easily forgotten.
-    pub fn overdue_runs<'a>(&'a self, instance: &'a Instance, now_ms: u64) -> Vec<OverdueRun<'a>> {
-        let Some(limit_ms) = self.overdue_limit_ms(instance) else { return Vec::new() };
-        let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.assigned);
+    pub fn runs(self, instance: &'a Instance, now_ms: u64) -> Vec<OverdueRun<'a>> {
+        let Some(limit_ms) = self.apps.overdue_limit_ms(instance) else { return Vec::new() };
+        let tasks = self.tasks.of_instance(&instance.name).filter(|task| task.assigned);
         let run = |task, group, success_ms: u64| OverdueRun {
             task,
             group,
@@ -48,61 +62,8 @@ impl Flows {
         runs
     }
 
-    /// The groups that have lost their task although they still have workers, each with its last success.
-    fn vacant_groups<'a>(&'a self, instance: &'a Instance) -> Vec<(&'a str, u64)> {
-        let Some(label) = instance.per.as_ref().filter(|_| !instance.vacant_success_ms.is_empty()) else {
-            return Vec::new();
-        };
-        let last_success = |value: &str| {
-            let is_group = |labels: Labels| labels.get(label).flatten() == Some(value);
-            instance
-                .vacant_success_ms
-                .iter()
-                .find(|(group, _)| group.parse().is_ok_and(is_group))
-                .map(|(_, time_ms)| *time_ms)
-        };
-        let groups = self.groups_with_workers(instance);
-        let vacant = groups.iter().filter(|group| !group.workers.is_empty() && group.tasks.is_empty());
-        vacant.filter_map(|group| Some((group.value?, last_success(group.value?)?))).collect()
-    }
-
-    /// The `schedule.overdue` of an instance that is not stopped.
-    pub fn overdue_limit_ms(&self, instance: &Instance) -> Option<u64> {
-        if instance.desired_state == DesiredInstanceState::Stopped {
-            return None;
-        }
-        self.flow_of(instance, instance.version)?.1.settings.schedule.as_ref()?.overdue_ms
-    }
-
-    /// Starts the clock of a new task, at the last success of its predecessor if it has one.
-    pub(crate) fn start_success_clock(&mut self, task: &mut Task, now_ms: u64) {
-        let Some(instance) = self.instance(&task.instance).filter(|_| self.tracks_success(task)) else { return };
-        let group = task.group.to_string();
-        task.success_ms = instance.vacant_success_ms.get(&group).copied().unwrap_or(now_ms);
-        if instance.vacant_success_ms.contains_key(&group) {
-            self.modify_instance(&task.instance, |instance| {
-                instance.vacant_success_ms.remove(&group);
-            });
-        }
-    }
-
-    /// Retains the last success of a task that is being removed, if another task is to take its place.
-    pub(crate) fn retain_success(&mut self, name: &str, worker: NodeId) {
-        let Some((instance, task)) = self.instance(name).zip(self.task_at(name, worker)) else { return };
-        if task.success_ms == 0 || task.revision < instance.revision || self.overdue_limit_ms(instance).is_none() {
-            return;
-        }
-        if task.exclusive || self.tasks_of_instance(name).nth(1).is_none() {
-            let (group, time_ms) = (task.group.to_string(), task.success_ms);
-            self.modify_instance(name, |instance| {
-                let oldest_ms = instance.vacant_success_ms.entry(group).or_insert(time_ms);
-                *oldest_ms = time_ms.min(*oldest_ms);
-            });
-        }
-    }
-
     /// Records a success that a task's new status reports.
-    pub(crate) fn track_success(&self, task: &mut Task, status: Option<&TaskStatus>, now_ms: u64) {
+    pub(crate) fn track_success(self, task: &mut Task, status: Option<&TaskStatus>, now_ms: u64) {
         if !self.tracks_success(task) {
             return;
         }
@@ -121,9 +82,68 @@ impl Flows {
         }
     }
 
+    /// The groups that have lost their task although they still have workers, each with its last success.
+    fn vacant_groups(self, instance: &'a Instance) -> Vec<(&'a str, u64)> {
+        let Some(label) = instance.per.as_ref().filter(|_| !instance.vacant_success_ms.is_empty()) else {
+            return Vec::new();
+        };
+        let last_success = |value: &str| {
+            let is_group = |labels: Labels| labels.get(label).flatten() == Some(value);
+            instance
+                .vacant_success_ms
+                .iter()
+                .find(|(group, _)| group.parse().is_ok_and(is_group))
+                .map(|(_, time_ms)| *time_ms)
+        };
+        let groups = self.grouping.groups_with_workers(instance);
+        let vacant = groups.iter().filter(|group| !group.workers.is_empty() && group.tasks.is_empty());
+        vacant.filter_map(|group| Some((group.value?, last_success(group.value?)?))).collect()
+    }
+
     /// Every scheduled task is tracked, because a later version may add `schedule.overdue`.
-    fn tracks_success(&self, task: &Task) -> bool {
-        self.level() >= BACKUPS && self.schedule_of(task).is_some()
+    fn tracks_success(self, task: &Task) -> bool {
+        self.nodes.level() >= BACKUPS && self.catalog.schedule_of(task).is_some()
+    }
+}
+
+impl Flows {
+    pub const fn overdue(&self) -> Overdue<'_> {
+        Overdue {
+            nodes: self.nodes(),
+            apps: &self.apps,
+            tasks: &self.tasks,
+            catalog: self.catalog(),
+            grouping: self.grouping(),
+        }
+    }
+
+    /// Starts the clock of a new task, at the last success of its predecessor if it has one.
+    pub(crate) fn start_success_clock(&mut self, task: &mut Task, now_ms: u64) {
+        let Some(instance) = self.instances.get(&task.instance).filter(|_| self.overdue().tracks_success(task)) else {
+            return;
+        };
+        let group = task.group.to_string();
+        task.success_ms = instance.vacant_success_ms.get(&group).copied().unwrap_or(now_ms);
+        if instance.vacant_success_ms.contains_key(&group) {
+            self.instances.modify(&task.instance, |instance| {
+                instance.vacant_success_ms.remove(&group);
+            });
+        }
+    }
+
+    /// Retains the last success of a task that is being removed, if another task is to take its place.
+    pub(crate) fn retain_success(&mut self, name: &str, worker: NodeId) {
+        let Some((instance, task)) = self.instances.get(name).zip(self.tasks.at(name, worker)) else { return };
+        if task.success_ms == 0 || task.revision < instance.revision || self.apps.overdue_limit_ms(instance).is_none() {
+            return;
+        }
+        if task.exclusive || self.tasks.of_instance(name).nth(1).is_none() {
+            let (group, time_ms) = (task.group.to_string(), task.success_ms);
+            self.instances.modify(name, |instance| {
+                let oldest_ms = instance.vacant_success_ms.entry(group).or_insert(time_ms);
+                *oldest_ms = time_ms.min(*oldest_ms);
+            });
+        }
     }
 }
 

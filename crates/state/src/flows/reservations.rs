@@ -4,7 +4,9 @@
 use crate::flows::Flows;
 use crate::flows::options::Distribution;
 use crate::flows::record::Instance;
+use crate::flows::tables::{Apps, Instances, Tasks};
 use crate::flows::tasks::Task;
+use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use longshore_wire::resources::Resources;
 use longshore_wire::task::{RestartPolicy, TaskState};
@@ -56,7 +58,7 @@ impl Reservations {
 
 /// Tests workers for room for one reservation.
 pub(crate) struct RoomCheck<'a> {
-    flows: &'a Flows,
+    tasks: &'a Tasks,
     needed: Resources,
     /// See [`Flows::new_task_ports`].
     ports: Vec<u16>,
@@ -74,7 +76,7 @@ impl RoomCheck<'_> {
         if self.ports.is_empty() {
             return None;
         }
-        self.flows.tasks_on(node.id).find_map(|task| {
+        self.tasks.on(node.id).find_map(|task| {
             let served = self.others.get(task.instance.as_str())?.ports_of(task);
             Some((served.into_iter().find(|port| self.ports.contains(port))?, task))
         })
@@ -82,7 +84,7 @@ impl RoomCheck<'_> {
 
     /// What the tasks of other instances leave of a worker's totals.
     pub(crate) fn unreserved(&self, node: &Node) -> Resources {
-        let tasks = self.flows.tasks_on(node.id);
+        let tasks = self.tasks.on(node.id);
         let reserved = tasks.filter_map(|task| Some(self.others.get(task.instance.as_str())?.of_task(task)));
         reserved.fold(node.capacity, Resources::saturating_sub)
     }
@@ -115,22 +117,26 @@ impl RoomCheck<'_> {
     }
 }
 
-impl Flows {
-    /// What the instance's flow reserves in one version of its app.
-    pub fn declared_reservation(&self, instance: &Instance, version: u32) -> Resources {
-        self.flow_of(instance, version).map(|(_, flow)| flow.reserve).unwrap_or_default()
-    }
+/// Answers what tasks reserve, and where there is room for that.
+#[derive(Clone, Copy)]
+pub(crate) struct Capacity<'a> {
+    nodes: &'a Nodes,
+    apps: &'a Apps,
+    instances: &'a Instances,
+    tasks: &'a Tasks,
+}
 
+impl<'a> Capacity<'a> {
     /// What a new task reserves. During a rollout that covers both versions, so that no other instance takes the room
     /// that a later wave or the rollback needs.
-    pub(crate) fn new_task_reservation(&self, instance: &Instance) -> Resources {
+    pub(crate) fn new_task_reservation(self, instance: &Instance) -> Resources {
         let target = instance.running_rollout().map_or(instance.version, |rollout| rollout.to);
-        self.declared_reservation(instance, instance.version).max(self.declared_reservation(instance, target))
+        self.apps.declared_reservation(instance, instance.version).max(self.apps.declared_reservation(instance, target))
     }
 
     /// The ports that must be free on a new task's worker. Under `--on all` there is no other worker to choose, so the
     /// task is assigned, and reports the conflict itself.
-    pub(crate) fn new_task_ports(&self, instance: &Instance) -> Vec<u16> {
+    pub(crate) fn new_task_ports(self, instance: &Instance) -> Vec<u16> {
         let instance = instance.for_placement();
         if instance.on == Distribution::All {
             return Vec::new();
@@ -139,21 +145,10 @@ impl Flows {
         [self.fixed_ports(&instance, instance.version), self.fixed_ports(&instance, target)].concat()
     }
 
-    /// The ports that a version serves, except templates, which only a worker can render. Apply checks ports from
-    /// feature level 10.
-    fn fixed_ports(&self, instance: &Instance, version: u32) -> Vec<u16> {
-        match self.flow_of(instance, version) {
-            Some((_, flow)) if !self.has_legacy_rollouts() => {
-                flow.settings.serves.values().filter_map(|served| served.port.parse().ok()).collect()
-            }
-            _ => Vec::new(),
-        }
-    }
-
     /// `None` if no version of the instance's flow reserves anything.
-    pub(crate) fn reservations(&self, instance: &Instance) -> Option<Reservations> {
+    pub(crate) fn reservations(self, instance: &Instance) -> Option<Reservations> {
         let mut reservations = Reservations { minimum: self.new_task_reservation(instance), ..Reservations::default() };
-        for (version, app) in &self.app(&instance.app)?.versions {
+        for (version, app) in &self.apps.get(&instance.app)?.versions {
             let ports = self.fixed_ports(instance, *version);
             if let Some(flow) = app.manifest.flows.get(&instance.flow)
                 && (!flow.reserve.is_zero() || !ports.is_empty())
@@ -169,25 +164,25 @@ impl Flows {
     }
 
     /// Prepares to test workers for room for a task of `instance` that reserves `needed`.
-    pub(crate) fn room_check(&self, instance: &Instance, needed: Resources) -> RoomCheck<'_> {
+    pub(crate) fn room_check(self, instance: &Instance, needed: Resources) -> RoomCheck<'a> {
         let mut others = BTreeMap::new();
         let ports = self.new_task_ports(instance);
         if !needed.is_zero() || !ports.is_empty() {
-            let instances = self.instances().filter(|other| other.name != instance.name);
+            let instances = self.instances.iter().filter(|other| other.name != instance.name);
             others.extend(instances.filter_map(|other| Some((other.name.as_str(), self.reservations(other)?))));
         }
-        RoomCheck { flows: self, needed, ports, others }
+        RoomCheck { tasks: self.tasks, needed, ports, others }
     }
 
     /// Describes the first of these tasks whose worker has no room for it to grow to the reservation of `version`.
-    pub(super) fn growth_shortfall<'a>(
-        &self,
+    pub(crate) fn growth_shortfall<'b>(
+        self,
         instance: &Instance,
         version: u32,
-        tasks: impl IntoIterator<Item = (&'a Task, &'a Node)>,
+        tasks: impl IntoIterator<Item = (&'b Task, &'b Node)>,
     ) -> Option<String> {
         let held = self.reservations(instance)?;
-        let room = self.room_check(instance, self.declared_reservation(instance, version));
+        let room = self.room_check(instance, self.apps.declared_reservation(instance, version));
         // A worker that has been offline since before totals were recorded must not block the change.
         let mut lacking = tasks.into_iter().filter(|(task, node)| {
             !node.capacity.is_zero() && !room.needed.fits_in(room.unreserved(node).max(held.of_task(task)))
@@ -200,9 +195,26 @@ impl Flows {
     }
 
     /// Rejects running an ended job again if other tasks have taken its room.
-    pub(super) fn check_room_to_restart(&self, instance: &Instance, task: &Task) -> Result<(), Failure> {
-        let placed = self.nodes().node(task.node).map(|node| (task, node));
+    pub(crate) fn check_room_to_restart(self, instance: &Instance, task: &Task) -> Result<(), Failure> {
+        let placed = self.nodes.node(task.node).map(|node| (task, node));
         let Some(shortfall) = self.growth_shortfall(instance, task.version, placed) else { return Ok(()) };
         Err(Failure::new(Code::Conflict, format!("cannot restart the task '{}': {shortfall}", task.id)))
+    }
+
+    /// The ports that a version serves, except templates, which only a worker can render. Apply checks ports from
+    /// feature level 10.
+    fn fixed_ports(self, instance: &Instance, version: u32) -> Vec<u16> {
+        match self.apps.flow_of(instance, version) {
+            Some((_, flow)) if !self.nodes.has_legacy_rollouts() => {
+                flow.settings.serves.values().filter_map(|served| served.port.parse().ok()).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
+
+impl Flows {
+    pub(crate) const fn capacity(&self) -> Capacity<'_> {
+        Capacity { nodes: self.nodes(), apps: &self.apps, instances: &self.instances, tasks: &self.tasks }
     }
 }

@@ -12,6 +12,7 @@ mod new_tasks;
 mod steps;
 mod warnings;
 
+pub(crate) use catch_up::CatchUps;
 pub use catch_up::Freeze;
 pub use change::Update;
 pub(crate) use moves::TargetPlacement;
@@ -221,7 +222,7 @@ impl Flows {
     /// anywhere yet, so the rollout must not complete while all workers are disconnected.
     pub(crate) fn instance_wait_reason(&self, instance: &Instance, needs_worker: bool) -> Option<&'static str> {
         let mut placed = self.placed_tasks(instance).peekable();
-        if self.placed_tasks(instance).any(|(task, _)| self.restore_wait_reason(task).is_some()) {
+        if self.placed_tasks(instance).any(|(task, _)| self.leases().restore_wait_reason(task).is_some()) {
             Some("its tasks are waiting for their workers to report after a restore")
         } else if instance.desired_state == DesiredInstanceState::Paused {
             Some("the instance is paused")
@@ -234,7 +235,6 @@ impl Flows {
 
     /// The tasks of an instance that should run, with their workers. Excludes draining workers.
     pub fn placed_tasks(&self, instance: &Instance) -> impl Iterator<Item = (&Task, &Node)> {
-        let tasks = self.tasks_of_instance(&instance.name).filter(|task| task.should_run());
-        tasks.filter_map(|task| Some((task, self.nodes().node(task.node).filter(|node| !node.is_draining())?)))
+        self.tasks.placed(self.nodes(), instance)
     }
 }

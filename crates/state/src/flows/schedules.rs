@@ -1,6 +1,7 @@
 //! Scheduled tasks: manual runs, and the claims that prevent a tick from running twice when a task moves.
 
 use crate::flows::Flows;
+use crate::flows::catalog::Catalog;
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::DesiredInstanceState;
 use crate::flows::tasks::Task;
@@ -91,15 +92,25 @@ impl Task {
     }
 }
 
-impl Flows {
-    /// The schedule of a task's version.
-    pub fn schedule_of(&self, task: &Task) -> Option<&Schedule> {
-        self.flow_of(self.instance(&task.instance)?, task.version)?.1.settings.schedule.as_ref()
+impl<'a> Catalog<'a> {
+    /// The rules of an instance's current specification, and of the target of its unfinished rollout.
+    fn tick_rules(self, name: &str) -> Vec<TickRules<'a>> {
+        let Some(instance) = self.instances.get(name) else { return Vec::new() };
+        let numbers = instance.unfinished_rollout().map(|rollout| rollout.spec()).into_iter().chain([instance.spec()]);
+        let rules = numbers.map(|number| {
+            let spec = instance.specification(number);
+            let schedule =
+                self.apps.flow_of(instance, spec.version).and_then(|(_, flow)| flow.settings.schedule.as_ref());
+            TickRules { schedule, on: spec.on, per: spec.per.clone(), when_lost: spec.when_lost }
+        });
+        rules.collect()
     }
+}
 
+impl Flows {
     /// Triggers an unscheduled run of all tasks of an instance, or only of the one on `node`.
     pub(crate) fn run_now(&mut self, ctx: ApplyContext, name: &str, node: Option<NodeId>) -> Outcome {
-        let instance = self.active_instance(name)?;
+        let instance = self.instances.find_active(name)?;
         let conflict = |reason: String| Err(Failure::new(Code::Conflict, format!("the instance '{name}' {reason}")));
         if instance.desired_state == DesiredInstanceState::Paused {
             return conflict(format!("is paused; see `longshore flow resume {name}`"));
@@ -111,13 +122,13 @@ impl Flows {
             return conflict(format!("has no task{location}; see `longshore flow show {name}`"));
         }
         let nodes: Vec<NodeId> =
-            tasks.into_iter().filter(|task| self.schedule_of(task).is_some()).map(|task| task.node).collect();
+            tasks.into_iter().filter(|task| self.catalog().schedule_of(task).is_some()).map(|task| task.node).collect();
         if nodes.is_empty() {
             return conflict("has no schedule; to run a task again, use `longshore task restart`".to_owned());
         }
         let new_revision = self.next_revision(ctx);
         for node in nodes {
-            self.modify_task(name, node, |task| {
+            self.tasks.modify(name, node, |task| {
                 task.run_request = new_revision;
                 task.update = new_revision;
             });
@@ -134,7 +145,7 @@ impl Flows {
         let lease_expired =
             || Failure::new(Code::NotFound, format!("lease {revision} of task {id} is no longer valid"));
         let task = self.task(id).filter(is_current).ok_or_else(lease_expired)?;
-        let instance = self.active_instance(&task.instance)?;
+        let instance = self.instances.find_active(&task.instance)?;
         if *tick_ms > ctx.now_ms.saturating_add(MAX_CLOCK_SKEW_MS) {
             return Err(Failure::new(
                 Code::Invalid,
@@ -142,7 +153,7 @@ impl Flows {
             ));
         }
         let TickClaims { tick_ms: shared_ms, holders, valid_from_ms } = instance.claims.clone();
-        let group = self.task_group(&instance.for_placement(), task).map(str::to_owned);
+        let group = self.grouping().task_group(&instance.for_placement(), task).map(str::to_owned);
         let has_own_tick = group.is_some() && self.level() >= RIGHTS;
         let (others, mut holders): (Vec<_>, Vec<_>) =
             holders.into_iter().partition(|holder| has_own_tick && holder.group != group);
@@ -186,11 +197,10 @@ impl Flows {
         holders.extend(others);
         let shared_ms = if has_own_tick { shared_ms } else { *tick_ms };
         let name = instance.name.clone();
-        self.modify_instance(&name, |instance| {
-            instance.claims = TickClaims { tick_ms: shared_ms, holders, valid_from_ms }
-        });
+        self.instances
+            .modify(&name, |instance| instance.claims = TickClaims { tick_ms: shared_ms, holders, valid_from_ms });
         if self.level() >= INCIDENTS {
-            self.modify_task(&name, node, |task| task.claimed_tick_ms = *tick_ms);
+            self.tasks.modify(&name, node, |task| task.claimed_tick_ms = *tick_ms);
         }
         Ok(Reply::Done)
     }
@@ -198,27 +208,15 @@ impl Flows {
     /// Makes an instance reject the claims for ticks before `time_ms`, if its tasks claim ticks.
     pub(crate) fn reject_ticks_before(&mut self, name: &str, time_ms: u64) {
         let claims_ticks = |rules: &TickRules<'_>| rules.schedule.is_some() && rules.when_lost == WhenLost::Replace;
-        if self.tick_rules(name).iter().any(claims_ticks) {
-            self.modify_instance(name, |instance| instance.claims.valid_from_ms = time_ms);
+        if self.catalog().tick_rules(name).iter().any(claims_ticks) {
+            self.instances.modify(name, |instance| instance.claims.valid_from_ms = time_ms);
         }
     }
 
     /// Whether the specifications of an instance, before and after a command, differ in the ticks that they run.
     pub(crate) fn tick_rules_differ(&self, before: &Self, name: &str) -> bool {
-        let mut rules = before.tick_rules(name);
-        rules.extend(self.tick_rules(name));
+        let mut rules = before.catalog().tick_rules(name);
+        rules.extend(self.catalog().tick_rules(name));
         rules.iter().any(|each| *each != rules[0])
-    }
-
-    /// The rules of an instance's current specification, and of the target of its unfinished rollout.
-    fn tick_rules(&self, name: &str) -> Vec<TickRules<'_>> {
-        let Some(instance) = self.instance(name) else { return Vec::new() };
-        let numbers = instance.unfinished_rollout().map(|rollout| rollout.spec()).into_iter().chain([instance.spec()]);
-        let rules = numbers.map(|number| {
-            let spec = instance.specification(number);
-            let schedule = self.flow_of(instance, spec.version).and_then(|(_, flow)| flow.settings.schedule.as_ref());
-            TickRules { schedule, on: spec.on, per: spec.per.clone(), when_lost: spec.when_lost }
-        });
-        rules.collect()
     }
 }

@@ -10,7 +10,7 @@ pub use resolver::{OutdatedSecret, SecretResolver};
 pub use rollout::{SecretRollout, SecretRolloutKind};
 
 use crate::flows::Flows;
-use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::{Sealed, SecretCommand, SecretName, SecretVersion, Secrets};
@@ -27,13 +27,13 @@ impl Flows {
     /// The instances that declare a secret and are rolling out new values.
     pub fn secret_rollouts(&self, app: &str, name: &str) -> Vec<String> {
         let is_rolling = |instance: &&Instance| {
-            if self.has_deployments() {
+            if self.nodes().has_deployments() {
                 instance.running_secret_rollout().is_some()
             } else {
                 instance.running_rollout().is_some()
             }
         };
-        self.instances_using(app, name).filter(is_rolling).map(|instance| instance.name.clone()).collect()
+        self.catalog().instances_using(app, name).filter(is_rolling).map(|instance| instance.name.clone()).collect()
     }
 
     pub(crate) fn apply_secret_command(&mut self, ctx: ApplyContext, command: &SecretCommand) -> Outcome {
@@ -42,10 +42,10 @@ impl Flows {
             SecretCommand::UseKey { key, replaces } => self.secrets.use_key(*key, *replaces),
             SecretCommand::Put { secret, value } => {
                 let version = self.store_secret(ctx, secret, value)?;
-                if self.has_deployments() {
+                if self.nodes().has_deployments() {
                     self.roll_out_secret(ctx, &before, secret, (SecretRolloutKind::Put, Some(version)));
                 } else {
-                    self.advance_pins(ctx, secret, version);
+                    self.legacy_mut().advance_pins(ctx, secret, version);
                 }
             }
             SecretCommand::Revoke { secret, value } => {
@@ -60,16 +60,17 @@ impl Flows {
 
     /// Removes old secret values that neither a task nor a rollback needs.
     pub(crate) fn prune_secrets(&mut self) {
-        if !self.has_deployments() {
-            return self.prune_unpinned_secrets();
+        if !self.nodes().has_deployments() {
+            return self.legacy_mut().prune_unpinned_secrets();
         }
         if !self.secrets.has_history() {
             return;
         }
         let of_stopped =
-            self.instances().flat_map(|instance| instance.stopped_tasks.values()).map(|task| &task.secrets);
+            self.instances.iter().flat_map(|instance| instance.stopped_tasks.values()).map(|task| &task.secrets);
         let in_use = self
-            .tasks()
+            .tasks
+            .iter()
             .map(|task| &task.previous_secrets)
             .chain(of_stopped)
             .flat_map(|it| it.values().copied())
@@ -88,7 +89,7 @@ impl Flows {
     /// Erases a removed app's secrets, except those that another app declares.
     pub(crate) fn purge_secrets(&mut self, app: &str) {
         let mut shared = BTreeSet::new();
-        for other in self.apps() {
+        for other in self.apps.iter() {
             let flows = other.versions.values().flat_map(|version| version.manifest.flows.values());
             let declared = flows.flat_map(|flow| &flow.secrets).map(|declared| split_declared(&other.name, declared));
             shared.extend(declared.filter(|(of_app, _)| *of_app == app).map(|(_, name)| name.to_owned()));
@@ -117,7 +118,7 @@ impl Flows {
         }
         let mut after = self.clone();
         let version = after.next_revision(ctx);
-        if self.has_deployments() {
+        if self.nodes().has_deployments() {
             after.secrets.erase_below(secret, version)?;
         } else {
             let removal = SecretVersion { secret: secret.clone(), version, created_ms: ctx.now_ms, value: None };
@@ -125,10 +126,10 @@ impl Flows {
         }
         let has_value = |flows: &Self, node| flows.secrets.resolve(app, name, node, u64::MAX).is_some();
         let mut workers = Vec::new();
-        for instance in self.active_instances() {
+        for instance in self.instances.active() {
             let needs_secret = |task: &Task| {
                 let versions = [task.version, task.running_version()];
-                !task.is_done() && versions.iter().any(|version| self.declares(instance, *version, (app, name)))
+                !task.is_done() && versions.iter().any(|version| self.apps.declares(instance, *version, (app, name)))
             };
             for (task, node) in self.placed_tasks(instance).filter(|(task, _)| needs_secret(task)) {
                 if has_value(self, node) && !has_value(&after, node) {
@@ -141,39 +142,12 @@ impl Flows {
                 workers.push(node.id);
             }
         }
-        if self.has_deployments() {
+        if self.nodes().has_deployments() {
             after.roll_out_secret(ctx, self, secret, (SecretRolloutKind::Remove, None));
         } else {
-            after.advance_pins(ctx, secret, version);
+            after.legacy_mut().advance_pins(ctx, secret, version);
             after.refresh_secrets(ctx, self, &workers);
         }
         Ok(after)
-    }
-
-    /// The secrets that the instance's flow declares in this app version, as `NAME` or `APP/NAME`.
-    pub(crate) fn declared_secrets(
-        &self,
-        instance: &Instance,
-        version: u32,
-    ) -> impl Iterator<Item = &String> + use<'_> {
-        self.flow_of(instance, version).into_iter().flat_map(|(_, flow)| &flow.secrets)
-    }
-
-    /// Whether the instance's flow declares the secret `(app, name)` in this app version.
-    pub(super) fn declares(&self, instance: &Instance, version: u32, secret: (&str, &str)) -> bool {
-        self.declared_secrets(instance, version).any(|declared| split_declared(&instance.app, declared) == secret)
-    }
-
-    /// Iterates over the instances that are not stopped.
-    pub(super) fn active_instances(&self) -> impl Iterator<Item = &Instance> {
-        self.instances().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)
-    }
-
-    /// The active instances whose flow declares a secret in any deployed version of their app.
-    fn instances_using(&self, app: &str, name: &str) -> impl Iterator<Item = &Instance> {
-        self.active_instances().filter(move |instance| {
-            let mut versions = self.app(&instance.app).into_iter().flat_map(|app| app.versions.keys());
-            versions.any(|version| self.declares(instance, *version, (app, name)))
-        })
     }
 }

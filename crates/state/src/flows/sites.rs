@@ -3,6 +3,8 @@
 use crate::event::list_names;
 use crate::flows::Flows;
 use crate::flows::record::Instance;
+use crate::flows::tables::Apps;
+use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use longshore_wire::NodeId;
 use longshore_wire::level::SITE_DIRS;
@@ -12,31 +14,44 @@ fn resolve(pattern: &SiteDir, node: &Node) -> Result<String, SiteDirError> {
     pattern.resolve(&node.name, |name| node.label(name).flatten())
 }
 
-impl Flows {
+/// Answers which site directory each worker uses.
+#[derive(Clone, Copy)]
+pub struct SiteDirs<'a> {
+    nodes: &'a Nodes,
+    apps: &'a Apps,
+}
+
+impl<'a> SiteDirs<'a> {
     /// Returns the site directories of an instance's flow in one version, if that has `site_dir`.
-    pub fn site_digests(&self, instance: &Instance, version: u32) -> Option<&SiteDigests> {
-        self.version_details(&instance.app, version)?.sites.get(&instance.flow)
+    pub fn digests(self, instance: &Instance, version: u32) -> Option<&'a SiteDigests> {
+        self.apps.version_details(&instance.app, version)?.sites.get(&instance.flow)
     }
 
     /// See [`TaskSpec::site_digest`](longshore_wire::task::TaskSpec::site_digest).
-    pub(super) fn site_digest(&self, instance: &Instance, version: u32, worker: NodeId) -> Option<String> {
-        let (app, flow) = self.flow_of(instance, version)?;
-        let Ok(dir) = resolve(&flow.settings.site_pattern()?, self.nodes().node(worker)?) else {
+    pub(crate) fn digest(self, instance: &Instance, version: u32, worker: NodeId) -> Option<String> {
+        let (app, flow) = self.apps.flow_of(instance, version)?;
+        let Ok(dir) = resolve(&flow.settings.site_pattern()?, self.nodes.node(worker)?) else {
             // The worker still runs the files of its earlier label, which any version may change.
             return Some(app.digest.to_string());
         };
-        let digest = self.site_digests(instance, version).and_then(|dirs| dirs.get(&dir));
+        let digest = self.digests(instance, version).and_then(|dirs| dirs.get(&dir));
         Some(format!("{dir}:{}", digest.map_or("", String::as_str)))
     }
 
     /// Evaluates the `site_dir` of one version for some workers.
-    pub(crate) fn site_use(&self, instance: &Instance, version: u32, workers: &[NodeId]) -> SiteUse<'_> {
-        let pattern = self.flow_of(instance, version).and_then(|(_, flow)| flow.settings.site_pattern());
-        let Some((pattern, dirs)) = pattern.zip(self.site_digests(instance, version)) else {
+    pub(crate) fn usage(self, instance: &Instance, version: u32, workers: &[NodeId]) -> SiteUse<'a> {
+        let pattern = self.apps.flow_of(instance, version).and_then(|(_, flow)| flow.settings.site_pattern());
+        let Some((pattern, dirs)) = pattern.zip(self.digests(instance, version)) else {
             return SiteUse::default();
         };
-        let nodes = workers.iter().filter_map(|id| self.nodes().node(*id));
+        let nodes = workers.iter().filter_map(|id| self.nodes.node(*id));
         SiteUse::new(dirs, nodes.map(|node| (node.name.as_str(), resolve(&pattern, node))))
+    }
+}
+
+impl Flows {
+    pub const fn site_dirs(&self) -> SiteDirs<'_> {
+        SiteDirs { nodes: self.nodes(), apps: &self.apps }
     }
 
     /// Warns of what a change does to the site directories, and of the workers that would adopt by older rules. `self` is
@@ -48,14 +63,15 @@ impl Flows {
         to: u32,
         workers: &[NodeId],
     ) -> Vec<String> {
-        let has_task = |worker: &NodeId| before.task_at(&instance.name, *worker).is_some();
-        let earlier = before.site_use(instance, from, &Vec::from_iter(workers.iter().copied().filter(has_task)));
-        let mut warnings = self.site_use(instance, to, workers).warnings(&instance.name, &earlier);
-        let may_adopt = |node: &&Node| before.task_at(&instance.name, node.id).is_none_or(|task| task.is_hand_run());
+        let has_task = |worker: &NodeId| before.tasks.at(&instance.name, *worker).is_some();
+        let earlier =
+            before.site_dirs().usage(instance, from, &Vec::from_iter(workers.iter().copied().filter(has_task)));
+        let mut warnings = self.site_dirs().usage(instance, to, workers).warnings(&instance.name, &earlier);
+        let may_adopt = |node: &&Node| before.tasks.at(&instance.name, node.id).is_none_or(|task| task.is_hand_run());
         let nodes = workers.iter().filter_map(|id| self.nodes().node(*id));
         let older = nodes.filter(|node| node.supported_level() < SITE_DIRS).filter(may_adopt);
         let older = Vec::from_iter(older.map(|node| node.name.clone()));
-        if self.adopts_project(instance, to) && !older.is_empty() {
+        if self.apps.adopts_project(instance, to) && !older.is_empty() {
             warnings.push(older_adopters_warning(&instance.name, &older));
         }
         warnings

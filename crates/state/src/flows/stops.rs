@@ -5,11 +5,10 @@
 //! of placement could interrupt, so that always takes effect at once.
 
 use crate::flows::Flows;
-use crate::flows::numbered_specs::Specification;
+use crate::flows::numbered_specs::{Specification, Specs};
 use crate::flows::options::{Canary, StartFlags, UpgradeOptions, WhenLost};
 use crate::flows::record::{DesiredInstanceState, Instance};
-use crate::flows::rollout::{Purpose, Rollout, RolloutState, Track};
-use crate::flows::tasks::Task;
+use crate::flows::rollout::{Purpose, Rollout, RolloutState};
 use crate::outcome::ApplyContext;
 use longshore_wire::level::GATE;
 use longshore_wire::secret::split_declared;
@@ -27,65 +26,20 @@ pub(crate) struct StoppedTask {
     pub(crate) secrets: BTreeMap<String, u64>,
 }
 
-impl Flows {
-    /// The instances whose versions and secret values must be retained.
-    pub(crate) fn resumable_instances(&self) -> impl Iterator<Item = &Instance> {
-        self.instances().filter(|instance| self.is_resumable(instance))
+impl Specs<'_> {
+    /// The number of the specification with the wanted version and arguments, unless that is new or has been superseded.
+    /// A start that returns to a superseded one may follow a restore of its data, on which no newer version must run.
+    fn tried_spec(self, stopped: &Instance, wanted: &Specification) -> Option<u32> {
+        self.apps.flow_of(stopped, stopped.version)?;
+        let abandoned =
+            stopped.specs.iter().rev().filter(|(number, spec)| **number > stopped.spec() || spec.warning.is_some());
+        let target = stopped.running_rollout().map(Rollout::spec).filter(|target| *target > stopped.spec());
+        let in_use = target.into_iter().chain([stopped.spec()]);
+        let mut tried = in_use.chain(abandoned.map(|(number, _)| *number));
+        tried.find(|number| !self.work_differs(stopped, &stopped.specification(*number), wanted))
     }
 
-    pub(crate) fn is_resumable(&self, instance: &Instance) -> bool {
-        !instance.is_stopped() || self.level() >= GATE
-    }
-
-    /// Records what each worker runs. Call this before the tasks are unassigned.
-    pub(super) fn remember_tasks(&self, instance: &mut Instance) {
-        if self.level() < GATE {
-            (instance.rollout, instance.previous_rollout, instance.secret_rollout) = (None, None, None);
-            return;
-        }
-        let is_halted = self.halted_rollout(instance, Track::Secrets).is_some();
-        instance
-            .secret_rollout
-            .take_if(|last| !(is_halted || last.rollout.state == RolloutState::Failed) || last.kind.erases());
-        for task in self.tasks_of_instance(&instance.name).filter(|task| task.should_run()) {
-            let secrets =
-                if instance.secret_rollout.is_some() { task.previous_secrets.clone() } else { BTreeMap::new() };
-            Arc::make_mut(&mut instance.stopped_tasks)
-                .insert(task.node, StoppedTask { spec: task.running_spec(), secrets });
-        }
-    }
-
-    /// Lets an instance that is being started inherit from the stopped one that it replaces, and stores it.
-    pub(super) fn store_started(
-        &mut self,
-        ctx: ApplyContext,
-        mut instance: Instance,
-        flags: &StartFlags,
-    ) -> Result<(), Failure> {
-        let stopped = self.instances.get(&instance.name).cloned().filter(|stopped| {
-            self.is_resumable(stopped)
-                && stopped.spec.is_some()
-                && (&stopped.app, &stopped.flow) == (&instance.app, &instance.flow)
-        });
-        let Some(stopped) = stopped else {
-            self.instances.insert(instance.name.clone(), Arc::new(instance));
-            return Ok(());
-        };
-        let wanted = instance.specification(instance.spec()).into_owned();
-        self.inherit(&mut instance, &stopped, &wanted, flags);
-        let tried = self.tried_spec(&stopped, &wanted);
-        let kept_freeze = tried.and(stopped.change_freeze.clone());
-        instance.change_freeze = flags.gates.freeze.clone().or(kept_freeze).filter(|text| !text.is_empty());
-        match tried {
-            Some(tried) => self.resume(ctx, instance, (tried, wanted), flags)?,
-            None => self.start_at_once(ctx, instance, wanted),
-        }
-        let revision = self.next_revision(ctx);
-        self.modify_instance(&stopped.name, |instance| instance.revision = revision);
-        Ok(())
-    }
-
-    fn inherit(&self, instance: &mut Instance, stopped: &Instance, wanted: &Specification, flags: &StartFlags) {
+    fn inherit(self, instance: &mut Instance, stopped: &Instance, wanted: &Specification, flags: &StartFlags) {
         if !flags.replaces_options {
             instance.managed_by = instance.managed_by.take().or_else(|| stopped.managed_by.clone());
             instance.rollout_defaults = instance.rollout_defaults.clone().or(&stopped.rollout_defaults);
@@ -95,7 +49,7 @@ impl Flows {
         }
         instance.specs.clone_from(&stopped.specs);
         // An earlier feature level has not retained the versions of a stopped instance.
-        instance.specs.retain(|_, spec| self.flow_of(stopped, spec.version).is_some());
+        instance.specs.retain(|_, spec| self.apps.flow_of(stopped, spec.version).is_some());
         let moves = !stopped.specification(stopped.spec()).has_same_placement(wanted);
         for (_, spec) in instance.specs.iter_mut().filter(|(number, _)| moves || **number >= stopped.spec()) {
             spec.copy_placement(wanted);
@@ -110,22 +64,51 @@ impl Flows {
         instance.started_specs.clone_from(&stopped.started_specs);
         instance.stopped_tasks.clone_from(&stopped.stopped_tasks);
     }
+}
 
-    /// The number of the specification with the wanted version and arguments, unless that is new or has been superseded.
-    /// A start that returns to a superseded one may follow a restore of its data, on which no newer version must run.
-    fn tried_spec(&self, stopped: &Instance, wanted: &Specification) -> Option<u32> {
-        self.flow_of(stopped, stopped.version)?;
-        let abandoned =
-            stopped.specs.iter().rev().filter(|(number, spec)| **number > stopped.spec() || spec.warning.is_some());
-        let target = stopped.running_rollout().map(Rollout::spec).filter(|target| *target > stopped.spec());
-        let in_use = target.into_iter().chain([stopped.spec()]);
-        let mut tried = in_use.chain(abandoned.map(|(number, _)| *number));
-        tried.find(|number| !self.work_differs(stopped, &stopped.specification(*number), wanted))
+impl Flows {
+    /// The instances whose versions and secret values must be retained.
+    pub(crate) fn resumable_instances(&self) -> impl Iterator<Item = &Instance> {
+        self.instances.iter().filter(|instance| self.is_resumable(instance))
+    }
+
+    pub(crate) fn is_resumable(&self, instance: &Instance) -> bool {
+        !instance.is_stopped() || self.level() >= GATE
+    }
+
+    /// Lets an instance that is being started inherit from the stopped one that it replaces, and stores it.
+    pub(super) fn store_started(
+        &mut self,
+        ctx: ApplyContext,
+        mut instance: Instance,
+        flags: &StartFlags,
+    ) -> Result<(), Failure> {
+        let stopped = self.instances.by_name.get(&instance.name).cloned().filter(|stopped| {
+            self.is_resumable(stopped)
+                && stopped.spec.is_some()
+                && (&stopped.app, &stopped.flow) == (&instance.app, &instance.flow)
+        });
+        let Some(stopped) = stopped else {
+            self.instances.insert(instance);
+            return Ok(());
+        };
+        let wanted = instance.specification(instance.spec()).into_owned();
+        self.specs().inherit(&mut instance, &stopped, &wanted, flags);
+        let tried = self.specs().tried_spec(&stopped, &wanted);
+        let kept_freeze = tried.and(stopped.change_freeze.clone());
+        instance.change_freeze = flags.gates.freeze.clone().or(kept_freeze).filter(|text| !text.is_empty());
+        match tried {
+            Some(tried) => self.resume(ctx, instance, (tried, wanted), flags)?,
+            None => self.start_at_once(ctx, instance, wanted),
+        }
+        let revision = self.next_revision(ctx);
+        self.instances.modify(&stopped.name, |instance| instance.revision = revision);
+        Ok(())
     }
 
     fn start_at_once(&mut self, ctx: ApplyContext, mut instance: Instance, wanted: Specification) {
         let (freeze, options) = (instance.freeze(), instance.rollout_defaults.options());
-        let outside_plan = self.frozen_workers(&instance);
+        let outside_plan = self.catch_ups().frozen_workers(&instance);
         let to = instance.add_spec(Specification { auto_rollback: options.auto_rollback, outside_plan, ..wanted });
         instance.previous_spec = instance.spec.filter(|last| *last != to && instance.specs.contains_key(last));
         instance.previous = instance.previous_spec.map(|last| instance.specification(last).version);
@@ -140,8 +123,8 @@ impl Flows {
         // The frozen workers later catch up in the waves of this one.
         let missed = Rollout { state: RolloutState::Complete, ..self.new_rollout(ctx, &instance, to, options) };
         instance.previous_rollout = Some(Box::new(missed));
-        self.prune_specs(&mut instance);
-        self.instances.insert(instance.name.clone(), Arc::new(instance));
+        self.specs().prune(&mut instance);
+        self.instances.insert(instance);
     }
 
     fn resume(
@@ -168,7 +151,7 @@ impl Flows {
         if to != tried {
             let UpgradeOptions { auto_rollback, .. } = options;
             let protects_below = if auto_rollback { to } else { 0 };
-            let outside_plan = self.frozen_workers(&instance);
+            let outside_plan = self.catch_ups().frozen_workers(&instance);
             target = Specification {
                 auto_rollback,
                 protects_below,
@@ -181,18 +164,19 @@ impl Flows {
         instance.specs.insert(to, target);
         instance.set_spec(current);
         if continued.is_some() && to == current {
-            self.forget_started_specs(&mut instance, to);
+            self.new_tasks().forget_started_specs(&mut instance, to);
         }
         if continued.is_some() || (to == current && instance.unfinished_rollout().is_none_or(|last| last.is_retry)) {
-            self.instances.insert(name.clone(), Arc::new(instance));
+            self.instances.insert(instance);
         } else {
             let pending = instance.unfinished_rollout().and_then(Rollout::pending_canary);
             let canary = gates.canary.as_ref().or(pending).or(instance.rollout_defaults.canary.as_ref());
-            let canary =
-                canary.filter(|it| **it != Canary::Off && self.process_differs(&instance, current, to)).cloned();
+            let canary = canary
+                .filter(|it| **it != Canary::Off && self.specs().process_differs(&instance, current, to))
+                .cloned();
             self.begin(ctx, instance, to, (Purpose::Change, canary))?;
         }
-        self.modify_instance(&name, |instance| {
+        self.instances.modify(&name, |instance| {
             if let Some(rollout) = instance.rollout.as_mut().filter(|it| it.state == RolloutState::Running) {
                 // The new tasks are all judged again.
                 (rollout.succeeded, rollout.failures, rollout.already_failing) = (0, 0, 0);
@@ -202,23 +186,14 @@ impl Flows {
         Ok(())
     }
 
-    /// Forgets the workers that could have taken their tasks back by the end of a rollout, but have got none.
-    pub(super) fn expire_stopped_tasks(&self, instance: &mut Instance) {
-        let freeze = instance.freeze();
-        Arc::make_mut(&mut instance.stopped_tasks).retain(|worker, _| {
-            self.nodes().node(*worker).is_some_and(|node| freeze.matches(node) || !node.accepts_tasks())
-                || self.task_at(&instance.name, *worker).is_some()
-        });
-    }
-
     /// After a further change of a secret, the next tasks start with its newest value, as any new task does.
     pub(super) fn forget_stopped_secrets(&mut self, secret: (&str, &str), version: Option<u64>) {
         let is_affected = |instance: &&Instance| {
             (instance.is_stopped() || !instance.stopped_tasks.is_empty())
-                && instance.specs.values().any(|spec| self.declares(instance, spec.version, secret))
+                && instance.specs.values().any(|spec| self.apps.declares(instance, spec.version, secret))
         };
         for name in BTreeSet::from_iter(self.resumable_instances().filter(is_affected).map(|it| it.name.clone())) {
-            self.modify_instance(&name, |instance| {
+            self.instances.modify(&name, |instance| {
                 for task in Arc::make_mut(&mut instance.stopped_tasks).values_mut() {
                     task.secrets.retain(|declared, _| split_declared(&instance.app, declared) != secret);
                 }
@@ -230,17 +205,6 @@ impl Flows {
                 }
             });
         }
-    }
-
-    /// Gives a new task what its worker ran before the stop.
-    pub(super) fn resume_task(&self, instance: &Instance, task: &mut Task) {
-        let Some(stopped) = instance.stopped_tasks.get(&task.node) else { return };
-        if instance.specs.contains_key(&stopped.spec)
-            && (instance.moving_rollout().is_none() || self.keeps_spec(instance, task.node))
-        {
-            task.set_spec(instance, stopped.spec);
-        }
-        task.previous_secrets.clone_from(&stopped.secrets);
     }
 }
 

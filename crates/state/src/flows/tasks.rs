@@ -18,7 +18,6 @@ use longshore_wire::task::{DesiredNodeState, TaskState, TaskStatus};
 use longshore_wire::{Code, Failure, Labels, NodeId, StatusMessage, TaskId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 /// One copy of an instance on one worker. A task can outlive its instance, whose name is reusable immediately.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -306,10 +305,10 @@ impl Flows {
     /// Has the worker replace a task's process, or start a task that has exited or was stopped.
     pub(crate) fn restart_task(&mut self, ctx: ApplyContext, id: &TaskId) -> Outcome {
         let mut task = self.find_task(id)?.clone();
-        if task.stop == Some(StopState::Requested) && !self.has_legacy_rollouts() {
+        if task.stop == Some(StopState::Requested) && !self.nodes().has_legacy_rollouts() {
             self.record_started_spec(&task.instance, task.node);
         }
-        let instance = self.active_instance(&task.instance)?;
+        let instance = self.instances.find_active(&task.instance)?;
         if !task.assigned
             || self.nodes().node(task.node).is_some_and(|node| node.desired_state == DesiredNodeState::Drained)
         {
@@ -319,11 +318,11 @@ impl Flows {
             );
             return Err(Failure::new(Code::Conflict, message));
         }
-        self.check_room_to_restart(instance, &task)?;
+        self.capacity().check_room_to_restart(instance, &task)?;
         // Rollouts skip stopped tasks, so this one may have an outdated specification.
         let was_stopped = task.stop.is_some();
         if was_stopped {
-            task.set_spec(instance, self.spec_for_new_task(instance, task.node));
+            task.set_spec(instance, self.new_tasks().spec_on(instance, task.node));
             task.deployment = None;
         }
         let is_frozen = self.nodes().node(task.node).is_some_and(|node| instance.freeze().matches(node));
@@ -339,9 +338,9 @@ impl Flows {
             task.restart(revision);
         }
         if was_stopped {
-            self.initialize_task(self.find_instance(&task.instance)?, &mut task);
+            self.new_tasks().initialize(self.instances.find(&task.instance)?, &mut task);
         }
-        self.insert_task(task.clone());
+        self.tasks.insert(task.clone());
         if task.unconfirmed {
             self.confirm_task(&task.instance, task.node, task.revision);
         }
@@ -352,19 +351,19 @@ impl Flows {
     pub(crate) fn stop_task(&mut self, id: &TaskId) -> Outcome {
         let task = self.find_task(id)?;
         if task.should_run() && !task.is_done() {
-            self.insert_task(Task { stop: Some(StopState::Requested), ..task.clone() });
+            self.tasks.insert(Task { stop: Some(StopState::Requested), ..task.clone() });
         }
         Ok(Reply::Done)
     }
 
     /// Records that no process of the task is running or can still start.
     pub(crate) fn mark_task_exited(&mut self, instance: &str, node: NodeId) {
-        if !self.task_at(instance, node).is_some_and(|task| task.assigned && task.stop.is_some()) {
+        if !self.tasks.at(instance, node).is_some_and(|task| task.assigned && task.stop.is_some()) {
             return self.remove_task(instance, node);
         }
         self.record_started_spec(instance, node);
-        self.record_task_data(instance, node);
-        self.modify_task(instance, node, |task| {
+        self.data_recorder().record_task_data(instance, node);
+        self.tasks.modify(instance, node, |task| {
             task.stop = Some(StopState::Done);
             task.clear_status();
             task.run_request = 0;
@@ -378,10 +377,10 @@ impl Flows {
 
     /// Removes the tasks of a removed worker. Completed work is recorded in their instances.
     pub(crate) fn remove_tasks_on(&mut self, node: NodeId) {
-        let tasks: Vec<Task> = self.tasks_on(node).cloned().collect();
+        let tasks: Vec<Task> = self.tasks.on(node).cloned().collect();
         for task in tasks {
             if task.exclusive && task.assigned && task.has_completed() {
-                self.modify_instance(&task.instance, |instance| {
+                self.instances.modify(&task.instance, |instance| {
                     instance.completed += 1;
                     if let Some(value) = instance.per.as_ref().and_then(|label| task.group.get(label)?) {
                         *instance.completed_by_group.entry(value.to_owned()).or_default() += 1;
@@ -393,30 +392,11 @@ impl Flows {
         }
     }
 
-    /// Looks up an instance's task on a worker.
-    pub fn task_at(&self, instance: &str, node: NodeId) -> Option<&Task> {
-        self.tasks.get(&(Arc::from(instance), node)).map(Arc::as_ref)
-    }
-
-    pub(crate) fn modify_task(&mut self, instance: &str, node: NodeId, change: impl FnOnce(&mut Task)) {
-        if let Some(task) = self.tasks.get_mut(&(Arc::from(instance), node)) {
-            change(Arc::make_mut(task));
-        }
-    }
-
-    /// Inserts or replaces a task, and updates all indexes.
-    pub(crate) fn insert_task(&mut self, task: Task) {
-        let instance: Arc<str> = task.instance.as_str().into();
-        self.tasks_by_node.insert((task.node, Arc::clone(&instance)));
-        self.tasks.insert((instance, task.node), Arc::new(task));
-    }
-
     pub(crate) fn remove_task(&mut self, instance: &str, node: NodeId) {
         self.record_started_spec(instance, node);
-        self.record_task_data(instance, node);
+        self.data_recorder().record_task_data(instance, node);
         self.retain_losses(instance, node);
         self.retain_success(instance, node);
-        self.tasks.remove(&(instance.into(), node));
-        self.tasks_by_node.remove(&(node, instance.into()));
+        self.tasks.remove(instance, node);
     }
 }

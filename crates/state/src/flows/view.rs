@@ -1,7 +1,14 @@
 //! The displayed state of tasks. The last reported state is shown only while it can still be true.
 
 use crate::flows::Flows;
+use crate::flows::catalog::Catalog;
+use crate::flows::exclusive::Leases;
+use crate::flows::rollout::{CatchUps, Track};
+use crate::flows::secrets::SecretResolver;
+use crate::flows::tables::{Apps, Instances};
 use crate::flows::tasks::Task;
+use crate::nodes::Nodes;
+use longshore_wire::delivery::{Backlog, Blockage};
 use longshore_wire::deployment::Phase;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{NodeState, TaskState, TaskStatus};
@@ -19,9 +26,21 @@ pub struct TaskView {
     pub reason: Option<String>,
 }
 
-impl Flows {
+/// Decides how tasks are displayed.
+#[derive(Clone, Copy)]
+pub struct TaskViews<'a> {
+    nodes: &'a Nodes,
+    apps: &'a Apps,
+    instances: &'a Instances,
+    catalog: Catalog<'a>,
+    leases: Leases<'a>,
+    catch_ups: CatchUps<'a>,
+    resolver: SecretResolver<'a>,
+}
+
+impl TaskViews<'_> {
     /// The displayed state of a task at `now_ms`. `worker` is the displayed state of its worker, if known.
-    pub fn task_view(&self, task: &Task, worker: Option<NodeState>, now_ms: u64) -> TaskView {
+    pub fn of(self, task: &Task, worker: Option<NodeState>, now_ms: u64) -> TaskView {
         let status = task.current_status().or_else(|| unaffected_status(task));
         let last_state = match status {
             Some(status) if task.stop.is_none() => status.state,
@@ -33,9 +52,9 @@ impl Flows {
             since_ms: status.map(|status| status.since_ms),
             reason: self.status_reason(task, status),
         };
-        let name = || self.nodes().node_name(task.node);
+        let name = || self.nodes.node_name(task.node);
         let never_started = task.status.is_none() && task.assigned;
-        let lease_note = || match self.nodes().node(task.node).and_then(|node| node.closing) {
+        let lease_note = || match self.nodes.node(task.node).and_then(|node| node.closing) {
             Some(closing) if task.leased => {
                 format!("; its lease expires {}", closing.format_deadline(task.lease, now_ms))
             }
@@ -45,12 +64,12 @@ impl Flows {
         if task.should_run()
             && (status.is_none() || (last_state == TaskState::Pending && task.lease != LeaseLength::DEFAULT))
             && matches!(worker, Some(NodeState::Ready | NodeState::Standby))
-            && let Some(reason) = self.worker_too_old_reason(task).or_else(|| self.resolver().secret_error(task))
+            && let Some(reason) = self.worker_too_old_reason(task).or_else(|| self.resolver.secret_error(task))
         {
             return TaskView { state: TaskState::Pending, since_ms: None, reason: Some(reason) };
         }
         if matches!(worker, Some(NodeState::Ready | NodeState::Standby))
-            && let Some(reason) = self.restore_wait_reason(task)
+            && let Some(reason) = self.leases.restore_wait_reason(task)
         {
             return TaskView { state: TaskState::Pending, since_ms: None, reason: Some(reason) };
         }
@@ -66,7 +85,7 @@ impl Flows {
                 ..reported
             },
             Some(NodeState::NotConnected) => {
-                let since = self.nodes().node(task.node).map_or(0, |node| node.since_ms);
+                let since = self.nodes.node(task.node).map_or(0, |node| node.since_ms);
                 let (name, lease_note) = (name(), lease_note());
                 let withdrawn_note = task.withdrawn_version().map_or_else(String::new, |version| {
                     format!(
@@ -90,8 +109,37 @@ impl Flows {
         }
     }
 
+    /// The reason why a task is not sent to its worker, if the worker's binary is too old for it.
+    pub fn worker_too_old_reason(self, task: &Task) -> Option<String> {
+        let node = self.nodes.node(task.node).filter(|node| node.supported_level() < self.nodes.level())?;
+        let (app, _) = self.apps.flow_of(self.instances.get(&task.instance)?, task.version)?;
+        let needed = app.manifest.level().max(task.lease.level());
+        let supported = node.supported_level();
+        if needed <= supported {
+            return None;
+        }
+        let feature = if needed == task.lease.level() { "`--lease`" } else { "the app" };
+        let name = &node.name;
+        Some(format!("upgrade this worker: {feature} needs feature level {needed}, and '{name}' has level {supported}"))
+    }
+
+    /// Why the task is blocked, if it is displayed as running. `worker` is the displayed state of its worker.
+    pub fn blockage<'b>(self, task: &'b Task, worker: Option<NodeState>, now_ms: u64) -> Option<&'b Blockage> {
+        let blockage = task.reported_blockage()?;
+        (self.of(task, worker, now_ms).state == TaskState::Running).then_some(blockage)
+    }
+
+    /// The task's backlog, or zero if its last report may be outdated.
+    pub fn backlog(self, task: &Task, worker: Option<NodeState>, now_ms: u64) -> Backlog {
+        let Some(status) = task.delivery_status() else { return Backlog::default() };
+        match self.of(task, worker, now_ms).state {
+            TaskState::Starting | TaskState::Running | TaskState::Paused => status.backlog,
+            _ => Backlog::default(),
+        }
+    }
+
     /// Shows a waiting task as failed if its last scheduled run, the preparation for that, or its adoption has failed.
-    fn with_failure(&self, task: &Task, reported: TaskView) -> TaskView {
+    fn with_failure(self, task: &Task, reported: TaskView) -> TaskView {
         match task.failed_run().and_then(|run| run.failure.as_ref()) {
             Some(error) if reported.state == TaskState::Scheduled => {
                 TaskView { state: TaskState::Failed, reason: Some(format!("its last run failed: {error}")), ..reported }
@@ -102,7 +150,7 @@ impl Flows {
             // A job that cannot be prepared has no process that could fail.
             _ if reported.state == TaskState::Pending
                 && task.phase() == Some(Phase::PrepareFailed)
-                && self.schedule_of(task).is_some() =>
+                && self.catalog.schedule_of(task).is_some() =>
             {
                 TaskView { state: TaskState::Failed, ..reported }
             }
@@ -111,7 +159,7 @@ impl Flows {
     }
 
     /// Explains a task's status: an unfinished change, and why the task is not running.
-    fn status_reason(&self, task: &Task, status: Option<&TaskStatus>) -> Option<String> {
+    fn status_reason(self, task: &Task, status: Option<&TaskStatus>) -> Option<String> {
         let mut reason = match status {
             Some(status) if task.stop.is_none() => status.message.as_ref().map(ToString::to_string),
             _ => not_running_reason(task),
@@ -119,7 +167,7 @@ impl Flows {
         if !task.should_run() || status.is_none() {
             return reason;
         }
-        let secrets = self.resolver().secret_error(task).or_else(|| self.resolver().withheld_secret_reason(task));
+        let secrets = self.resolver.secret_error(task).or_else(|| self.resolver.withheld_secret_reason(task));
         let secrets = task.lost_secret_reason().or(secrets);
         let held_back = self.held_back_reason(task);
         let is_staged = matches!(task.phase(), Some(Phase::Staged | Phase::Due));
@@ -135,18 +183,35 @@ impl Flows {
         }
     }
 
-    /// The reason why a task is not sent to its worker, if the worker's binary is too old for it.
-    pub fn worker_too_old_reason(&self, task: &Task) -> Option<String> {
-        let node = self.nodes().node(task.node).filter(|node| node.supported_level() < self.level())?;
-        let (app, _) = self.flow_of(self.instance(&task.instance)?, task.version)?;
-        let needed = app.manifest.level().max(task.lease.level());
-        let supported = node.supported_level();
-        if needed <= supported {
-            return None;
+    /// Says why no wave brings a task the instance's specification or its secret values, if none does.
+    fn held_back_reason(self, task: &Task) -> Option<String> {
+        let (instance, node) = self.instances.get(&task.instance).zip(self.nodes.node(task.node))?;
+        let is_halted = |track| {
+            instance.active_rollout(track).is_none() && self.catch_ups.halted_rollout(instance, track).is_some()
+        };
+        if self.catch_ups.is_frozen_behind(instance, task, node) {
+            Some(format!("frozen at version {}", task.running_version()))
+        } else if is_halted(Track::Spec) && self.catch_ups.has_missed(instance, task) {
+            Some(format!("does not catch up with version {}, which has failed on too many workers", instance.version))
+        } else if is_halted(Track::Secrets) && self.resolver.awaits_secrets(task) {
+            Some("keeps its secret values, because the new ones have failed on too many workers; `longshore secret put` tries again".to_owned())
+        } else {
+            None
         }
-        let feature = if needed == task.lease.level() { "`--lease`" } else { "the app" };
-        let name = &node.name;
-        Some(format!("upgrade this worker: {feature} needs feature level {needed}, and '{name}' has level {supported}"))
+    }
+}
+
+impl Flows {
+    pub const fn task_views(&self) -> TaskViews<'_> {
+        TaskViews {
+            nodes: self.nodes(),
+            apps: &self.apps,
+            instances: &self.instances,
+            catalog: self.catalog(),
+            leases: self.leases(),
+            catch_ups: self.catch_ups(),
+            resolver: self.resolver(),
+        }
     }
 }
 

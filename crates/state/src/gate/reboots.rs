@@ -55,8 +55,8 @@ impl<'a> RebootGate<'a> {
                 site.all.push(node.short_id);
                 site.rebooting.extend(gate.reboots.contains_key(&node.id).then_some(node.id));
             }
-            for task in flows.tasks_on(node.id) {
-                if let Some(instance) = flows.instance(&task.instance)
+            for task in flows.tasks.on(node.id) {
+                if let Some(instance) = flows.instances.get(&task.instance)
                     && let Some(name) = site_name(node, instance.site_label())
                 {
                     let tasks = sites.entry(name).or_default().tasks.entry(&task.instance).or_default();
@@ -75,7 +75,7 @@ impl<'a> RebootGate<'a> {
         if matches!(reboot, Action::Reboot { force: true, .. }) {
             return None;
         }
-        self.gate.state.flows.tasks_on(worker).find_map(|task| self.wait_of_task(task))
+        self.gate.state.flows.tasks.on(worker).find_map(|task| self.wait_of_task(task))
     }
 
     /// Permits a reboot, and counts its machine as down.
@@ -101,7 +101,7 @@ impl<'a> RebootGate<'a> {
 
     fn wait_of_task(&self, task: &'a Task) -> Option<Wait> {
         let state = self.gate.state;
-        let (instance, node) = state.flows.instance(&task.instance).zip(state.nodes().node(task.node))?;
+        let (instance, node) = state.flows.instances.get(&task.instance).zip(state.nodes().node(task.node))?;
         let may_resume_run = instance.desired_state == DesiredInstanceState::Running
             && task.state() == TaskState::Paused
             && task.schedule_status().is_some();
@@ -125,8 +125,8 @@ impl<'a> Gate<'a> {
         let flows = &self.state.flows;
         let before = self.reboots.get(&worker).and_then(|target| target.machine.as_ref()?.health.as_ref());
         let instances =
-            flows.tasks_on(worker).map(|task| &task.instance).chain(before.into_iter().flat_map(|it| &it.working));
-        let labels = instances.filter_map(|name| Some(flows.instance(name)?.site_label())).chain([SITE_LABEL]);
+            flows.tasks.on(worker).map(|task| &task.instance).chain(before.into_iter().flat_map(|it| &it.working));
+        let labels = instances.filter_map(|name| Some(flows.instances.get(name)?.site_label())).chain([SITE_LABEL]);
         labels.filter_map(|label| site_name(flows.nodes().node(worker)?, label)).collect()
     }
 }

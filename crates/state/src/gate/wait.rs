@@ -60,7 +60,7 @@ impl Wait {
 impl Gate<'_> {
     /// Names an [obstacle](super::Operation::obstacle) among the tasks of an instance.
     pub(crate) fn wait(&self, instance: &str, (condition, worker): (Condition, NodeId)) -> Option<Wait> {
-        let task = || self.state.flows.task_at(instance, worker);
+        let task = || self.state.flows.tasks.at(instance, worker);
         Some(match condition {
             Condition::Rebooting => self.wait_for_reboot(worker),
             Condition::InRun => Wait::for_task(WaitReason::ScheduledRun, self.running_reader(instance, worker)?),

@@ -24,24 +24,24 @@ impl State {
             && self.nodes().ring.ptr_eq(&other.nodes().ring)
             && self.flows.secrets.is_same(&other.flows.secrets)
             && self.queue.is_same(&other.queue)
-            && self.flows.apps.ptr_eq(&other.flows.apps)
-            && self.flows.instances.ptr_eq(&other.flows.instances)
-            && self.flows.tasks.ptr_eq(&other.flows.tasks)
+            && self.flows.apps.by_name.ptr_eq(&other.flows.apps.by_name)
+            && self.flows.instances.by_name.ptr_eq(&other.flows.instances.by_name)
+            && self.flows.tasks.by_instance.ptr_eq(&other.flows.tasks.by_instance)
             && self.flows.locations.all.ptr_eq(&other.flows.locations.all)
     }
 
     /// The workers whose record, tasks or owner may differ from `other`, an earlier clone; `None` if any worker may be
     /// affected. Shared parts are skipped, so the cost depends on the number of differences.
     pub fn changed_workers(&self, other: &Self) -> Option<BTreeSet<NodeId>> {
-        if !self.flows.apps.ptr_eq(&other.flows.apps)
-            || !self.flows.instances.diff(&other.flows.instances).all(is_only_progress)
+        if !self.flows.apps.by_name.ptr_eq(&other.flows.apps.by_name)
+            || !self.flows.instances.by_name.diff(&other.flows.instances.by_name).all(is_only_progress)
             || !self.flows.secrets.is_same(&other.flows.secrets)
         {
             return None;
         }
         let mut changed: BTreeSet<NodeId> =
             self.nodes().by_id.diff(&other.nodes().by_id).map(|item| *diff_key(&item)).collect();
-        changed.extend(self.flows.tasks.diff(&other.flows.tasks).map(|item| diff_key(&item).1));
+        changed.extend(self.flows.tasks.by_instance.diff(&other.flows.tasks.by_instance).map(|item| diff_key(&item).1));
         if !self.queue.is_same(&other.queue) {
             changed.extend(other.queue.workers_awaiting_settings());
         }

@@ -32,11 +32,11 @@ impl State {
 
     /// Checks that an exclusive task's assignment is current, and covers its write.
     pub(super) fn check_fenced(&self, task: &TaskId, fence: Fence, write: &Command) -> Result<(), Failure> {
-        self.flows.check_fence(task, fence)?;
+        self.flows.leases().check_fence(task, fence)?;
         match write {
-            Command::Topic(TopicCommand::Commit(commit)) => self.flows.check_partition_holder(task, commit),
+            Command::Topic(TopicCommand::Commit(commit)) => self.flows.leases().check_partition_holder(task, commit),
             Command::Txn(txn) => txn.operations().try_for_each(|op| match op {
-                TxnOp::Commit(commit) => self.flows.check_partition_holder(task, commit),
+                TxnOp::Commit(commit) => self.flows.leases().check_partition_holder(task, commit),
                 _ => Ok(()),
             }),
             _ => Ok(()),

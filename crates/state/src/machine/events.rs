@@ -42,8 +42,8 @@ impl State {
             return outcome;
         }
         self.refresh_secrets_after(ctx, &before, command);
-        if before.has_legacy_rollouts() && !self.flows.has_legacy_rollouts() {
-            self.flows.convert_rollouts(ctx);
+        if before.nodes().has_legacy_rollouts() && !self.flows.nodes().has_legacy_rollouts() {
+            self.flows.legacy_mut().convert_rollouts(ctx);
         }
         if before.auth.nodes.level() < STORED_SETTINGS && level >= STORED_SETTINGS {
             self.queue.keep_earlier_settings();
@@ -55,14 +55,14 @@ impl State {
         // These commands may remove the last task that uses an old specification.
         let moves_tasks = matches!(command, Command::Assign(_) | Command::RestartTask(_) | Command::RemoveNode { .. });
         if moves_tasks
-            || !self.flows.instances.ptr_eq(&before.instances)
+            || !self.flows.instances.by_name.ptr_eq(&before.instances.by_name)
             || !self.flows.secrets.is_same(&before.secrets)
         {
             self.flows.prune_secrets();
         }
         self.flows.refresh_data_sources(ctx, &before);
-        let tasks = self.flows.tasks.clone();
-        let changed_tasks = Vec::from_iter(changes::changed_values(&before.tasks, &tasks));
+        let tasks = self.flows.tasks.by_instance.clone();
+        let changed_tasks = Vec::from_iter(changes::changed_values(&before.tasks.by_instance, &tasks));
         self.track_outboxes(ctx, &before, &changed_tasks);
         self.track_incidents(ctx, &before, command, &changed_tasks);
         let mut changes = changes::between(&before, &self.flows, &changed_tasks);
@@ -89,7 +89,7 @@ impl State {
             }
             // A worker may receive its site's values only while it has a credential of its own.
             Command::RegisterWorker(WorkerNode { node, .. }) | Command::BindCredential { node, .. }
-                if self.flows.has_deployments() =>
+                if self.flows.nodes().has_deployments() =>
             {
                 self.flows.refresh_secrets(ctx, before, &[*node]);
             }
@@ -98,11 +98,11 @@ impl State {
                 AdmissionCommand::Admit(node)
                 | AdmissionCommand::AdmitWithLabels { node, .. }
                 | AdmissionCommand::AdmitAs { node, .. },
-            ) if self.flows.has_deployments() => {
+            ) if self.flows.nodes().has_deployments() => {
                 self.flows.refresh_secrets(ctx, before, &[*node]);
             }
-            Command::SetLevel { .. } if self.flows.has_deployments() && !before.has_deployments() => {
-                self.flows.unpin_secrets(ctx, before)
+            Command::SetLevel { .. } if self.flows.nodes().has_deployments() && !before.nodes().has_deployments() => {
+                self.flows.legacy_mut().unpin_secrets(ctx, before)
             }
             _ => (),
         }

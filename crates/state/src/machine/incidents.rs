@@ -91,7 +91,7 @@ impl State {
             if let Some(new) = new
                 && let Some(contents) = new.data_contents()
                 && old.data_contents() != Some(contents)
-                && self.flows.update_known_data(new, contents)
+                && self.flows.data_recorder().update_known_data(new, contents)
             {
                 let text = "started with an empty data directory, although it had data before";
                 self.record_task_loss(ctx, before, DATA_LOST, (&new.instance, new.node), text);
@@ -107,7 +107,7 @@ impl State {
     fn track_moved_task(&mut self, ctx: ApplyContext, before: &Flows, task: &Task) {
         if let Some(note) = &task.data_note
             && self.level() >= CATCH_UP_WAVES
-            && self.flows.has_left_files_behind(task)
+            && self.flows.data().has_left_files_behind(task)
         {
             self.record_task_loss(ctx, before, DATA_LOST, (&task.instance, task.node), note);
         }
@@ -117,7 +117,7 @@ impl State {
     fn track_data_note(&mut self, ctx: ApplyContext, before: &Flows, task: &Task) {
         let Some(note) = task.reported_data_note().filter(|note| note.is_loss) else { return };
         let key = IncidentKey::new(IncidentKind::DataLost, &task.instance, Some(task.node));
-        let started_ms = self.flows.instance(&task.instance).map_or(0, |instance| instance.started_ms);
+        let started_ms = self.flows.instances.get(&task.instance).map_or(0, |instance| instance.started_ms);
         if self.incidents.get(&key).is_none_or(|incident| incident.time_ms < started_ms) {
             self.record_task_loss(ctx, before, DATA_LOST, (&task.instance, task.node), &note.text);
         }
@@ -137,8 +137,8 @@ impl State {
     /// Records the loss of the data that a replacement still lacks when it becomes ready.
     fn track_missing_data(&mut self, ctx: ApplyContext, before: &Flows, node: NodeId) {
         if self.nodes().node(node).is_some_and(|node| node.desired_state == DesiredNodeState::Ready) {
-            for name in before.missing_data(node) {
-                self.flows.forget_known_data(node, Some(name));
+            for name in before.data().missing_data(node) {
+                self.flows.locations.forget_known_data(node, Some(name));
                 let text = "starts empty, because the data of the replaced machine was not loaded";
                 self.record_task_loss(ctx, before, DATA_LOST, (name, node), text);
             }
@@ -178,8 +178,8 @@ impl State {
     /// Records the automatic rollbacks that a command has started. Those of a lower feature level count from now.
     fn track_rollbacks(&mut self, ctx: ApplyContext, before: &Flows) {
         let rollback = |instance: &Instance| Some(instance.latest_rollout()?.undoes.as_ref()?.revision);
-        let old = if before.level() < INCIDENTS { imbl::OrdMap::new() } else { before.instances.clone() };
-        let new = self.flows.instances.clone();
+        let old = if before.level() < INCIDENTS { imbl::OrdMap::new() } else { before.instances.by_name.clone() };
+        let new = self.flows.instances.by_name.clone();
         for item in old.diff(&new) {
             let name = diff_key(&item);
             let [earlier, current] = [&old, &new].map(|instances| rollback(instances.get(name)?));

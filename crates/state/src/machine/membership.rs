@@ -25,12 +25,12 @@ impl State {
         let Some(node) = self.nodes().by_id.get(&id).cloned() else {
             return Err(Failure::new(Code::NotFound, format!("no node {id}")));
         };
-        self.flows.check_no_leases(&node, ctx.now_ms)?;
+        self.flows.leases().check_no_leases(&node, ctx.now_ms)?;
         self.nodes_mut().leave_ring(&node)?;
         self.auth_mut().save_own_secret(ctx, id);
         self.auth_mut().retain_identity(id, &node.name, &node.set_labels);
         self.flows.remove_tasks_on(id);
-        self.flows.forget_known_data(id, None);
+        self.flows.locations.forget_known_data(id, None);
         self.update_queue(ctx).remove_worker(&node);
         self.nodes_mut().unregister(ctx.index, &node);
         self.auth_mut().hold_removed(id);
@@ -58,7 +58,7 @@ impl State {
             && node.state == NodeState::NotConnected
             && !node.is_control()
             && self.auth().replaced_worker(node.id).is_none()
-            && self.flows.tasks_on(node.id).all(|task| !task.exclusive || task.state().is_final())
-            && self.flows.instances_pinned_to(node.id).is_empty()
+            && self.flows.tasks.on(node.id).all(|task| !task.exclusive || task.state().is_final())
+            && self.flows.data().instances_pinned_to(node.id).is_empty()
     }
 }

@@ -24,7 +24,7 @@ impl State {
 
     /// Iterates over each app and topic for which a worker may hold records, possibly with repeats.
     pub fn outbox_grants(&self, node: NodeId) -> impl Iterator<Item = (&str, &str)> {
-        let apps: BTreeSet<&str> = self.flows.tasks_on(node).map(|task| task.app.as_str()).collect();
+        let apps: BTreeSet<&str> = self.flows.tasks.on(node).map(|task| task.app.as_str()).collect();
         let current = apps.into_iter().flat_map(|app| declared_topics(&self.flows, app).map(move |topic| (app, topic)));
         current.chain(self.outboxes.grants(node).map(|(_, app, topic)| (app, topic)))
     }
@@ -34,7 +34,7 @@ impl State {
         let (topic_id, next) = self.topics.stream_position(&batch.topic, batch.stream);
         let lost = self.cluster().and_then(|cluster| cluster.lost_history.as_ref());
         let lost_revisions = lost.map_or(0..0, |lost| lost.revisions.clone());
-        let was_topic_lost = self.flows.is_lost_revision(known.topic_id);
+        let was_topic_lost = self.flows.nodes().is_lost_revision(known.topic_id);
         OutboxPosition { topic_history: TopicHistory { topic_id, lost_revisions }, next, was_topic_lost }
     }
 
@@ -63,7 +63,7 @@ impl State {
             let Some(old) = old else { continue };
             if self.level() >= RIGHTS {
                 if new.is_none_or(|new| new.app != old.app) {
-                    for topic in before.appendable_topics(old) {
+                    for topic in before.rights().appendable_topics(old) {
                         self.outboxes.grant(old.node, Some(&old.instance), &old.app, topic);
                     }
                 }
@@ -125,13 +125,13 @@ impl State {
 
     /// Whether an instance that has or had a task on the worker now has the right on the topic that `grants` tests.
     fn may_deliver(&self, node: NodeId, app: &str, topic: &str, grants: &dyn Fn(&Flow) -> bool) -> bool {
-        let tasks = || self.flows.tasks_on(node).filter(|task| task.app == app);
+        let tasks = || self.flows.tasks.on(node).filter(|task| task.app == app);
         let is_valid = |instance: Option<&str>| {
             // A grant without an instance covers every flow of the app, so it ends once the worker has narrow rights.
-            (instance.is_some() || !tasks().any(|task| self.flows.has_narrow_rights(task)))
-                && self.flows.instance_grants(instance, app, grants) != Some(false)
+            (instance.is_some() || !tasks().any(|task| self.flows.rights().has_narrow_rights(task)))
+                && self.flows.rights().instance_grants(instance, app, grants) != Some(false)
         };
-        tasks().any(|task| self.flows.task_instance_grants(task, grants))
+        tasks().any(|task| self.flows.rights().task_instance_grants(task, grants))
             || self.outboxes.grants(node).any(|grant| (grant.1, grant.2) == (app, topic) && is_valid(grant.0))
     }
 
@@ -209,7 +209,7 @@ fn has_skipped_oldest(earlier: &OutboxBacklog, report: &[OutboxBacklog]) -> bool
 
 /// The topics of all flows and versions of an app.
 fn declared_topics<'a>(flows: &'a Flows, app: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-    let versions = flows.app(app).into_iter().flat_map(|app| app.versions.values());
+    let versions = flows.apps.get(app).into_iter().flat_map(|app| app.versions.values());
     versions.flat_map(|version| version.manifest.flows.values()).flat_map(|flow| &flow.topics).map(String::as_str)
 }
 

@@ -12,7 +12,7 @@ impl State {
         request: Option<&Command>,
         plans: &[RolloutPlan],
     ) -> Outcome {
-        if !plans.iter().all(|plan| self.flows.is_plan_current(plan) && !self.has_rebooted_since(plan)) {
+        if !plans.iter().all(|plan| self.flows.instances.is_plan_current(plan) && !self.has_rebooted_since(plan)) {
             return Ok(Reply::Stale);
         }
         let before = self.flows.clone();
@@ -36,7 +36,7 @@ impl State {
     fn has_rebooted_since(&self, plan: &RolloutPlan) -> bool {
         self.queue.reboots(self.nodes()).any(|(worker, target)| {
             target.clearance.as_ref().is_some_and(|clearance| clearance.revision > plan.based_on)
-                && self.flows.task_at(&plan.instance, worker).is_some()
+                && self.flows.tasks.at(&plan.instance, worker).is_some()
         })
     }
 }

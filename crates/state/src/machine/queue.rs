@@ -14,12 +14,12 @@ impl State {
     /// The archives and queued files that every control node stores. A backup needs only the archives, because a
     /// restore ends everything that is queued.
     pub fn replicated_blobs(&self) -> BTreeSet<Digest> {
-        self.flows.blobs().into_keys().chain(self.queue.files()).collect()
+        self.flows.apps.blobs().into_keys().chain(self.queue.files()).collect()
     }
 
     pub(super) fn apply_queue_command(&mut self, ctx: ApplyContext, command: &QueueCommand) -> Outcome {
         if let QueueCommand::Start { clearance: Some(clearance), .. } = command {
-            let mut tasks = clearance.workers(self.nodes()).flat_map(|worker| self.flows.tasks_on(worker));
+            let mut tasks = clearance.workers(self.nodes()).flat_map(|worker| self.flows.tasks.on(worker));
             if tasks.any(|task| task.revision.max(task.update) > clearance.revision)
                 || clearance.newly_drained(self.nodes()).next().is_some()
             {

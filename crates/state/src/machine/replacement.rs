@@ -26,7 +26,7 @@ impl State {
             return Err(Failure::new(Code::Forbidden, format!("another machine has replaced '{}'", replaced.name)));
         }
         for old in self.registered_predecessors(worker) {
-            if !old.is_disconnected() || self.flows.check_no_leases(old, now_ms).is_err() {
+            if !old.is_disconnected() || self.flows.leases().check_no_leases(old, now_ms).is_err() {
                 let message = format!(
                     "this machine replaces '{}' once the old machine's leases have expired, within about a minute",
                     old.name
@@ -71,16 +71,16 @@ impl State {
 
     /// Removes the worker `old`, and reserves for `new` the tasks that depend on its data.
     fn take_over(&mut self, ctx: ApplyContext, old: NodeId, new: NodeId) -> Result<(), Failure> {
-        let waiting = self.flows.instances_waiting_for(old);
+        let waiting = self.flows.data().instances_waiting_for(old);
         let before = self.flows.clone();
         self.flows.move_outside_plan(old, new);
         self.queue.overlays.transfer(old, Some(new));
         self.remove_node(ctx, old)?;
         self.flows.move_started_specs(old, Some(new));
-        self.flows.move_pins(old, new, waiting);
-        self.flows.expect_data_of_replaced(&before, old, new);
+        self.flows.data_recorder().move_pins(old, new, waiting);
+        self.flows.data_recorder().expect_data_of_replaced(&before, old, new);
         if let Some(alias) = self.auth().replaced_worker(old).map(ReplacedWorker::alias) {
-            self.flows.rename_locations(old, &alias);
+            self.flows.locations.rename_node(old, &alias);
         }
         self.auth_mut().modify_replaced(old, |replaced| replaced.successor = Some(new));
         self.flows.prune_secrets();

@@ -15,7 +15,7 @@ impl State {
         reported: &[TaskStatus],
         ended: Vec<(TaskId, u64)>,
     ) -> Option<Command> {
-        let (tasks, gone) = self.flows.diff_report(node, reported, &ended);
+        let (tasks, gone) = self.flows.report_filter().diff(node, reported, &ended);
         let adopts = self.flows.would_adopt(node, reported);
         if !adopts && tasks.is_empty() && gone.is_empty() {
             return None;

@@ -31,9 +31,9 @@ impl State {
             control_nodes: self.nodes().controls().count(),
             workers: self.nodes().workers().count(),
             credentials: self.auth().credentials.len(),
-            apps: self.flows.apps.len(),
-            instances: self.flows.instances.len(),
-            tasks: self.flows.tasks.len(),
+            apps: self.flows.apps.by_name.len(),
+            instances: self.flows.instances.by_name.len(),
+            tasks: self.flows.tasks.by_instance.len(),
             keys: self.kv.len(),
         }
     }
@@ -77,15 +77,15 @@ impl State {
                 Arc::make_mut(credential).holder = Some(Holder::Node(new_node));
             }
         }
-        self.flows.cancel_deletions();
+        self.flows.nodes_mut().cancel_deletions();
         self.outboxes.forget_expected_records();
         self.nodes_mut().ring.reset_owners(epoch);
         self.flows.suspend_exclusive_tasks();
         let snapshot_revision = self.nodes().last_revision;
         self.advance_counters(epoch);
-        self.flows.start_lost_history(snapshot_revision);
+        self.flows.nodes_mut().start_lost_history(snapshot_revision);
         let ctx = ApplyContext { index, now_ms: epoch.saturating_mul(1000), reply_budget: 0 };
-        if !self.flows.has_legacy_rollouts() {
+        if !self.flows.nodes().has_legacy_rollouts() {
             self.flows.choose_specs_again(ctx);
         }
         self.update_queue(ctx).end_after_restore();
@@ -114,10 +114,10 @@ impl State {
             node.generation.0 = node.generation.0.max(seconds);
             self.nodes_mut().insert_node(node);
         }
-        let leased = self.flows.tasks.values().filter(|task| task.should_run() && task.has_lease());
+        let leased = self.flows.tasks.by_instance.values().filter(|task| task.should_run() && task.has_lease());
         for mut task in leased.map(|task| Task::clone(task)).collect::<Vec<_>>() {
             task.restart_and_fence(self.nodes().last_revision);
-            self.flows.insert_task(task);
+            self.flows.tasks.insert(task);
         }
     }
 

@@ -1,5 +1,6 @@
 //! Filters the state for site tokens.
 
+use crate::flows::tables::Tasks;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::Nodes;
@@ -19,9 +20,8 @@ impl State {
         let mut site = self.clone();
         let Nodes { applied, last_revision: stamp, cluster, ring, .. } = self.flows.auth.nodes.clone();
         site.flows.auth.nodes = Nodes { applied, last_revision: stamp, cluster, ring, ..Nodes::default() };
-        site.flows.instances.clear();
-        site.flows.tasks.clear();
-        site.flows.tasks_by_node.clear();
+        site.flows.instances.by_name.clear();
+        site.flows.tasks = Tasks::default();
         site.outboxes.by_node.clear();
         site.incidents.by_key.clear();
         site.problems.cases.clear();
@@ -31,13 +31,14 @@ impl State {
             site.outboxes
                 .by_node
                 .extend(self.outboxes.by_node.get(&node.id).map(|outbox| (node.id, Arc::clone(outbox))));
-            for task in self.flows.tasks_on(node.id) {
+            for task in self.flows.tasks.on(node.id) {
                 // The original note names the worker that has the data, which may be outside the site.
                 let data_note = task.data_note.as_ref().map(|_| "some of its data is on another worker".to_owned());
-                site.flows.insert_task(Task { data_note, ..task.clone() });
-                if let Some(instance) = self.flows.instances.get(&task.instance) {
+                site.flows.tasks.insert(Task { data_note, ..task.clone() });
+                if let Some(instance) = self.flows.instances.by_name.get(&task.instance) {
                     site.flows
                         .instances
+                        .by_name
                         .entry(task.instance.clone())
                         .or_insert_with(|| instance.without_removed_losses());
                 }
@@ -47,11 +48,12 @@ impl State {
         // Other apps are hidden, because a request runs the app's code on the worker with access to the app's keys.
         let has_no_flows = |name: &str| {
             self.flows
-                .app(name)
+                .apps
+                .get(name)
                 .is_some_and(|app| app.versions.values().all(|version| version.manifest.flows.is_empty()))
         };
-        let visible = self.flows.apps.iter().filter(|(name, _)| apps.contains(name) || has_no_flows(name));
-        site.flows.apps = visible.map(|(name, app)| (name.clone(), Arc::clone(app))).collect();
+        let visible = self.flows.apps.by_name.iter().filter(|(name, _)| apps.contains(name) || has_no_flows(name));
+        site.flows.apps.by_name = visible.map(|(name, app)| (name.clone(), Arc::clone(app))).collect();
         site
     }
 }

@@ -52,7 +52,7 @@ impl State {
     /// The keys of a task, or of an operator if there is no `writer`. A task that has just ended counts as confined.
     pub(super) fn key_scope(&self, writer: Option<&Writer>) -> KeyScope {
         let Some(writer) = writer else { return KeyScope::App };
-        self.flows.task(&writer.task).map_or(KeyScope::Site, |task| self.flows.key_scope(task))
+        self.flows.task(&writer.task).map_or(KeyScope::Site, |task| self.flows.rights().key_scope(task))
     }
 
     /// What a new group records of a task, or of an operator if there is no `writer`. A worker without a site has a

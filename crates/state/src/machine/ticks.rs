@@ -16,7 +16,7 @@ impl State {
             _ if self.level() < SAFE_CHANGES => None,
             Command::SetInstance { instance, desired: DesiredInstanceState::Running } => {
                 let was_paused =
-                    before.instance(instance).is_some_and(|old| old.desired_state == DesiredInstanceState::Paused);
+                    before.instances.get(instance).is_some_and(|old| old.desired_state == DesiredInstanceState::Paused);
                 was_paused.then_some(instance)
             }
             Command::RestartTask(task) => {

@@ -85,7 +85,7 @@ impl State {
             }
             TopicCommand::SetRetention { topic, keep } => self.topics.set_retention(topic, *keep),
             TopicCommand::Delete { topic } => {
-                self.flows.check_no_consumer(topic).and_then(|()| self.topics.delete(topic))
+                self.flows.instances.check_no_consumer(topic).and_then(|()| self.topics.delete(topic))
             }
             TopicCommand::Commit(commit) => {
                 let creator = self.creator(None);

@@ -1,5 +1,6 @@
 //! The cluster record. It is stored as a unit, so it also holds a few fields that higher layers maintain.
 
+use crate::nodes::Nodes;
 use longshore_wire::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,4 +87,16 @@ pub(crate) struct LastRun {
     pub(crate) revision: u64,
     /// The run's worker, if the snapshot lacks the instance or has it stopped. The next start prefers that worker.
     pub(crate) unplaced: Option<NodeId>,
+}
+
+impl Nodes {
+    /// The revision of an app's last removal, or 0.
+    pub fn last_removal(&self, app: &str) -> u64 {
+        self.removals_of(app).next_back().map_or(0, |removal| removal.revision)
+    }
+
+    /// Iterates over the recorded removals of an app, oldest first.
+    pub(crate) fn removals_of(&self, app: &str) -> impl DoubleEndedIterator<Item = &AppRemoval> {
+        self.cluster().into_iter().flat_map(|cluster| &cluster.removals).filter(move |removal| removal.app == app)
+    }
 }

@@ -3,7 +3,7 @@
 use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use crate::outcome::{Outcome, Reply};
-use longshore_wire::level::{FIRST, FLEET};
+use longshore_wire::level::{DURABLE_WORKERS, FIRST, FLEET, PLANNED_ROLLOUTS, SAFE_CHANGES};
 use longshore_wire::{Code, Failure, NodeId, RequestId, Role};
 use std::sync::Arc;
 
@@ -98,5 +98,30 @@ impl Nodes {
             cluster.level_release = release;
         }
         Ok(Reply::Done)
+    }
+}
+
+impl Nodes {
+    /// Whether the cluster's feature level allows sending deployments, which let a worker decide when to switch to a
+    /// new specification, rather than plain start commands.
+    pub(crate) fn has_deployments(&self) -> bool {
+        self.level() >= SAFE_CHANGES
+    }
+
+    /// Whether the cluster's feature level is below 10, so that the rules of this module apply.
+    pub(crate) fn has_legacy_rollouts(&self) -> bool {
+        self.level() < PLANNED_ROLLOUTS
+    }
+
+    /// Whether the cluster's feature level allows recording which workers have instance data, and which apps were
+    /// removed.
+    pub fn tracks_data(&self) -> bool {
+        self.level() >= DURABLE_WORKERS
+    }
+
+    /// Whether this worker can prepare a new specification in advance, and delay the switch to it until its rollout
+    /// wave.
+    pub(crate) fn can_stage(&self, worker: NodeId) -> bool {
+        self.has_deployments() && self.node(worker).is_some_and(|node| node.supported_level() >= SAFE_CHANGES)
     }
 }

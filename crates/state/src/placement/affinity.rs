@@ -96,7 +96,7 @@ impl Affinity<'_> {
         least_loaded: impl FnOnce(usize) -> Vec<NodeId>,
     ) -> (Vec<NodeId>, Vec<NodeId>) {
         let state = self.state;
-        if !state.flows.tracks_data() || self.data_policy == DataPolicy::Scratch {
+        if !state.flows.nodes().tracks_data() || self.data_policy == DataPolicy::Scratch {
             return (least_loaded(count), Vec::new());
         }
         let count = count.saturating_sub(self.exited_task_count(group));

@@ -60,7 +60,7 @@ impl Shortages {
 impl State {
     /// The runtime that an instance's new tasks need.
     pub fn runtime_of(&self, instance: &Instance) -> Option<&String> {
-        self.flows.flow_of(instance, instance.version).map(|(app, flow)| app.manifest.runtime_of(flow))
+        self.flows.apps.flow_of(instance, instance.version).map(|(app, flow)| app.manifest.runtime_of(flow))
     }
 
     /// The workers that match an instance, but have no task of it and cannot accept one. Each list is sorted by name.
@@ -68,14 +68,14 @@ impl State {
         let mut skipped: BTreeMap<_, Vec<&Node>> = BTreeMap::new();
         let Some((selector, runtime)) = self.requirements(instance) else { return skipped };
         let needed = if instance.on == Distribution::All {
-            self.flows.new_task_reservation(instance)
+            self.flows.capacity().new_task_reservation(instance)
         } else {
             Resources::default()
         };
-        let room = self.flows.room_check(instance, needed);
+        let room = self.flows.capacity().room_check(instance, needed);
         let lacks_task = |node: &Node| {
             selector.matches(node, node.state)
-                && self.flows.task_at(&instance.name, node.id).is_none_or(|task| !task.assigned)
+                && self.flows.tasks.at(&instance.name, node.id).is_none_or(|task| !task.assigned)
         };
         for node in self.nodes().workers() {
             let missing_label = instance.per.as_ref().filter(|label| node.group(label).is_none());
@@ -105,7 +105,7 @@ impl State {
 
     /// Whether a worker is drained, and the exit of all its tasks is committed.
     pub fn is_drained(&self, worker: &Node) -> bool {
-        worker.is_draining() && worker.state == NodeState::Stopped && self.flows.tasks_on(worker.id).all(Task::is_done)
+        worker.is_draining() && worker.state == NodeState::Stopped && self.flows.tasks.on(worker.id).all(Task::is_done)
     }
 
     /// The instances that run nowhere, or have work without a worker. Ignores work that is about to be placed.
@@ -118,7 +118,7 @@ impl State {
             };
             Some((selector, runtime.clone(), scope))
         };
-        Shortages(self.flows.instances().filter_map(shortage).collect())
+        Shortages(self.flows.instances.iter().filter_map(shortage).collect())
     }
 
     /// Describes each value of an instance's `--per` label that lacks workers.

@@ -80,8 +80,8 @@ impl Occupancy {
 
     pub(super) fn group<'a>(&'a self, state: &'a State, instance: &Instance) -> Option<&'a str> {
         match self {
-            Self::Task(task) => state.flows.task_group(instance, task),
-            Self::Data(location) => state.flows.location_group(instance, location),
+            Self::Task(task) => state.flows.grouping().task_group(instance, task),
+            Self::Data(location) => state.flows.grouping().location_group(instance, location),
         }
     }
 

@@ -88,9 +88,9 @@ impl LoadTracker {
     /// Recounts an instance's tasks in `last_state`, if what they reserve differs in `state`.
     pub(super) fn update_instance(&mut self, last_state: &State, state: &State, name: &str) {
         let old = self.reservations.remove(name);
-        let new = state.flows.instance(name).and_then(|instance| state.flows.reservations(instance));
+        let new = state.flows.instances.get(name).and_then(|instance| state.flows.capacity().reservations(instance));
         if old != new {
-            for task in last_state.flows.tasks_of_instance(name) {
+            for task in last_state.flows.tasks.of_instance(name) {
                 let Some(node) = last_state.nodes().node(task.node) else { continue };
                 InstanceLoad { loads: &mut self.loads, reservations: old.as_ref() }.remove_task(node.short_id, task);
                 InstanceLoad { loads: &mut self.loads, reservations: new.as_ref() }.add_task(node.short_id, task);

@@ -19,7 +19,7 @@ pub(super) fn plan(
     requirements: &Requirements,
     choose_workers: impl FnOnce(usize) -> Vec<NodeId>,
 ) -> Vec<(NodeId, Move)> {
-    let mut free = state.flows.free_partitions(instance).into_iter();
+    let mut free = state.flows.tasks.free_partitions(instance).into_iter();
     let on_ready_workers = || state.flows.placed_tasks(instance).filter(|(_, node)| node.accepts_tasks());
     let mut active: Vec<&Task> =
         on_ready_workers().map(|(task, _)| task).filter(|task| !task.state().is_final()).collect();

@@ -34,15 +34,19 @@ impl Requirements {
         if instance.desired_state == DesiredInstanceState::Stopped {
             return None;
         }
-        let (app, flow) = state.flows.flow_of(instance, instance.version)?;
+        let (app, flow) = state.flows.apps.flow_of(instance, instance.version)?;
         Some(Self {
             selector: Selector::parse_for_flow(&instance.selector).ok()?,
             runtime: app.manifest.runtime_of(flow).clone(),
             level: app.manifest.level().max(instance.lease_level(instance.when_lost)),
-            source: state.flows.data_source(instance, instance.version).map(|it| (instance.app.clone(), it.to_owned())),
+            source: state
+                .flows
+                .catalog()
+                .data_source(instance, instance.version)
+                .map(|it| (instance.app.clone(), it.to_owned())),
             per: instance.per.clone(),
-            reserve: state.flows.new_task_reservation(instance),
-            ports: state.flows.new_task_ports(instance),
+            reserve: state.flows.capacity().new_task_reservation(instance),
+            ports: state.flows.capacity().new_task_ports(instance),
             other_selectors: instance
                 .specifications()
                 .filter(|(_, spec)| {
@@ -67,7 +71,7 @@ impl Requirements {
     }
 
     pub(super) fn has_source_on(&self, state: &State, node: &Node) -> bool {
-        self.source.as_ref().is_none_or(|(app, source)| state.flows.has_source_task(app, source, node))
+        self.source.as_ref().is_none_or(|(app, source)| state.flows.tasks.has_source_task(app, source, node))
     }
 
     /// Whether a task stays until a rollout wave (a batch of task updates) removes it, even though its worker does not

@@ -58,7 +58,7 @@ impl InstanceTracker {
         let requirements = Requirements::for_instance(state, &instance.for_placement());
         let mut changed = workers::with_tasks(state, instance);
         // Data locations outlive the registration of their workers.
-        changed.extend(state.flows.vacant_locations(instance).into_iter().map(|location| location.node));
+        changed.extend(state.flows.grouping().vacant_locations(instance).into_iter().map(|location| location.node));
         Self { requirements, changed, is_new: true, ..Self::default() }
     }
 
@@ -86,7 +86,7 @@ impl InstanceTracker {
         if changed.is_empty() {
             return Vec::new();
         }
-        let is_legacy = state.flows.has_legacy_rollouts();
+        let is_legacy = state.flows.nodes().has_legacy_rollouts();
         let mut moves = Vec::new();
         let placing = instance.for_placement();
         // While a rollout moves tasks, its waves add them instead.
@@ -125,11 +125,11 @@ impl InstanceTracker {
                 }
                 None if is_free && adds_all => moves.push((id, Move::Add)),
                 Some(task) if !fits && requirements.is_left_to_rollout(task, node) => (),
-                Some(task) if !fits && !node.is_draining() && state.flows.is_ended_job(task) => (),
+                Some(task) if !fits && !node.is_draining() && state.flows.ended_jobs().has_ended(task) => (),
                 Some(task) if !fits && task.should_run() && !task.is_done() => moves.push((id, Move::Drop)),
                 _ if !is_legacy => (),
                 Some(task) if fits && instance.must_catch_up(task, node) => moves.push((id, Move::CatchUp)),
-                Some(task) if state.flows.must_catch_up_secrets(instance, task, node) => {
+                Some(task) if state.flows.legacy().must_catch_up_secrets(instance, task, node) => {
                     moves.push((id, Move::CatchUp))
                 }
                 _ => (),
@@ -190,7 +190,7 @@ impl InstanceTracker {
         let PlanContext { state, loads, now_ms, .. } = context;
         let Self { requirements: Some(requirements), free, deferred, groups, .. } = self else { return Vec::new() };
         let capacity = state.flows.moves().wave_capacity(instance);
-        let data_policy = state.flows.data_policy(instance);
+        let data_policy = state.flows.apps.data_policy(instance);
         let affinity = Affinity { state, instance, data_policy, requirements, free, loads, now_ms };
         let mut chosen = Vec::new();
         if let Some(grouping) = grouping {
@@ -201,7 +201,7 @@ impl InstanceTracker {
                 chosen.extend(affinity.choose(&group, group.remaining(), members.candidates.iter().copied(), deferred));
             }
         } else if !instance.is_adopting(None) {
-            let mut whole = state.flows.groups(instance);
+            let mut whole = state.flows.grouping().groups(instance);
             let group = whole.entry(None);
             let candidates = (0..).take(affinity.free.len()).map(ShortId);
             if matches!(instance.on, Distribution::Partitions(_)) {

@@ -71,12 +71,12 @@ impl State {
         }
         if instance.adopt_after.is_some() {
             return Some(Unplaced::new(
-                self.flows.unclaimed_count(instance),
+                self.flows.tasks.unclaimed_count(instance),
                 UnplacedCause::Restored,
                 adoption_reason(&instance.name),
             ));
         }
-        let assigned = || self.flows.tasks_of_instance(&instance.name).filter(|task| task.assigned);
+        let assigned = || self.flows.tasks.of_instance(&instance.name).filter(|task| task.assigned);
         let free = self.nodes().workers().filter(|node| self.is_free(instance, &requirements, node));
         let count = match instance.on {
             Distribution::All => free.count().max(usize::from(assigned().next().is_none())),
@@ -89,10 +89,10 @@ impl State {
         if count == 0 {
             return None;
         }
-        let mut groups = self.flows.groups(instance);
+        let mut groups = self.flows.grouping().groups(instance);
         let group = groups.entry(None);
         group.workers.extend(self.nodes().workers());
-        let room = self.flows.room_check(instance, requirements.reserve);
+        let room = self.flows.capacity().room_check(instance, requirements.reserve);
         let (cause, reason) = self.explain(group, &requirements, &room, now_ms)?;
         Some(Unplaced::new(count, cause, reason))
     }
@@ -111,7 +111,7 @@ impl State {
         if instance.on.task_count().is_some()
             && let Some(pin) = group.pins().find(|pin| !self.nodes().node(pin.node).is_some_and(is_available))
         {
-            return Some((UnplacedCause::PinnedData, self.flows.pin_wait_reason(group, pin, room)));
+            return Some((UnplacedCause::PinnedData, self.flows.data().pin_wait_reason(group, pin, room)));
         }
         let is_blocking = |task: &Task| {
             let blocks_placement = || task.exclusive || self.nodes().node(task.node).is_some_and(Node::accepts_tasks);
@@ -128,7 +128,8 @@ impl State {
             }
             let awaits_promotion = self
                 .flows
-                .instance(&instance.name)
+                .instances
+                .get(&instance.name)
                 .and_then(Instance::moving_rollout)
                 .is_some_and(|rollout| rollout.awaits_promotion());
             let reason = if awaits_promotion {
@@ -163,11 +164,11 @@ impl State {
         node.accepts_tasks()
             && requirements.are_met_by(self, node)
             && !self.has_task(instance, node)
-            && !self.flows.is_pinned_to_other_group(instance, node)
+            && !self.flows.grouping().is_pinned_to_other_group(instance, node)
     }
 
     fn has_task(&self, instance: &Instance, node: &Node) -> bool {
-        self.flows.task_at(&instance.name, node.id).is_some_and(|task| task.assigned)
+        self.flows.tasks.at(&instance.name, node.id).is_some_and(|task| task.assigned)
     }
 
     /// Explains that a previous task must stop or release its partitions before new work is placed.
@@ -208,7 +209,7 @@ impl State {
                 node.is_disconnected(),
                 !node.accepts_tasks(),
                 self.has_task(group.instance, node),
-                self.flows.is_pinned_to_other_group(group.instance, node),
+                self.flows.grouping().is_pinned_to_other_group(group.instance, node),
             ];
             if let Some(((count, _), _)) = reasons.iter_mut().zip(exclusions).find(|(_, applies)| *applies) {
                 *count += 1;

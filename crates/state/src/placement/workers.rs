@@ -92,7 +92,10 @@ pub(super) fn with_tasks(state: &State, instance: &Instance) -> Vec<NodeId> {
 /// The instance's task on each of these workers, which must be sorted.
 pub(super) fn tasks_at<'a>(state: &'a State, instance: &Instance, workers: &[NodeId]) -> Vec<Option<&'a Arc<Task>>> {
     if are_few(state, workers) {
-        return workers.iter().map(|worker| state.flows.tasks.get(&(instance.name.as_str().into(), *worker))).collect();
+        return workers
+            .iter()
+            .map(|worker| state.flows.tasks.by_instance.get(&(instance.name.as_str().into(), *worker)))
+            .collect();
     }
     join(workers, scan_tasks(state, instance))
 }
@@ -119,7 +122,7 @@ fn are_few(state: &State, workers: &[NodeId]) -> bool {
 /// Reads neither the tasks nor the names in their keys, each of which would be a cache miss.
 fn scan_tasks<'a>(state: &'a State, instance: &Instance) -> impl Iterator<Item = (NodeId, &'a Arc<Task>)> {
     let keys = all_keys(|worker| (Arc::from(instance.name.as_str()), worker));
-    state.flows.tasks.range(keys).map(|(key, task)| (key.1, task))
+    state.flows.tasks.by_instance.range(keys).map(|(key, task)| (key.1, task))
 }
 
 /// The range of the keys that differ only in their worker.

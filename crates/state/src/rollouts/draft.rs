@@ -40,7 +40,7 @@ impl Draft {
         name: &str,
         request: impl FnOnce(&mut Self) -> Result<(), Failure>,
     ) -> Result<RolloutPlan, Failure> {
-        let mut draft = Self::new(state, state.flows.active_instance(name)?);
+        let mut draft = Self::new(state, state.flows.instances.find_active(name)?);
         request(&mut draft)?;
         draft.advance(&mut Timers::default())?;
         draft.resend_min_ready(state)?;
@@ -65,7 +65,7 @@ impl Draft {
     }
 
     pub(super) fn instance(&self) -> Arc<Instance> {
-        Arc::clone(&self.state.flows.instances[&self.plan.instance])
+        Arc::clone(&self.state.flows.instances.by_name[&self.plan.instance])
     }
 
     pub(super) fn push(&mut self, step: Step) -> Result<(), Failure> {
@@ -93,7 +93,7 @@ impl Draft {
         step: TaskStep,
         condition: &dyn Fn(&State, &Task) -> bool,
     ) -> Result<(), Failure> {
-        let tasks = self.state.flows.tasks_of_instance(&self.plan.instance).filter(|task| condition(&self.state, task));
+        let tasks = self.state.flows.tasks.of_instance(&self.plan.instance).filter(|task| condition(&self.state, task));
         self.push_tasks(tasks.map(|task| (task.node, step)).collect())
     }
 
@@ -120,12 +120,13 @@ impl Draft {
         let target = instance.running_rollout().map_or(instance.spec(), Rollout::spec);
         self.push_where(TaskStep::Resend, &|after, task| {
             let has_changed = before.flows.task(&task.id).is_some_and(|old| {
-                old.revision == task.revision && before.flows.min_ready_ms(old) != after.flows.min_ready_ms(task)
+                old.revision == task.revision
+                    && before.flows.instances.min_ready_ms(old) != after.flows.instances.min_ready_ms(task)
             });
             let has_passed = || {
                 task.runs_desired_spec()
                     && task.current_status().is_some()
-                    && matches!(after.flows.verdict(task), Verdict::Healthy | Verdict::Completed)
+                    && matches!(after.flows.verdicts().of(task), Verdict::Healthy | Verdict::Completed)
             };
             has_changed && task.spec() == target && !has_passed()
         })
@@ -174,7 +175,7 @@ impl Draft {
             self.push(Step::FailMove)?;
         }
         if let Some((worker, reason)) = reason {
-            let task = worker.and_then(|worker| state.flows.task_at(&instance.name, worker));
+            let task = worker.and_then(|worker| state.flows.tasks.at(&instance.name, worker));
             let subject = task.map(|task| format!("task {} on '{}' ", task.id, state.nodes().node_name(task.node)));
             self.push(Step::SetReason(track, subject.unwrap_or_default() + &reason, task.map(|task| task.id.clone())))?;
         }
@@ -201,7 +202,7 @@ impl Draft {
         let can_recover =
             self.state.level() >= GATE && track == Track::Spec && instance.active_rollout(track).is_none();
         let steps = results.into_iter().map(|(worker, result)| {
-            let earlier = self.state.flows.task_at(&instance.name, worker).and_then(|task| task.turn?.result);
+            let earlier = self.state.flows.tasks.at(&instance.name, worker).and_then(|task| task.turn?.result);
             let is_relapse = can_recover && result == TurnResult::Failed && earlier == Some(TurnResult::Passed);
             (worker, TaskStep::Record(track, if is_relapse { TurnResult::Relapsed } else { result }))
         });
@@ -257,7 +258,7 @@ impl Draft {
         self.send_wave(survey, track, wave, timers)?;
         let Some(placement) = survey.moving_placement() else { return Ok(()) };
         // A removed task leaves room for its replacement, which the placer adds once it has exited.
-        self.push(Step::SetLimit(self.state.flows.assigned_tasks(&placement.target).count() + wave.add.len()))?;
+        self.push(Step::SetLimit(self.state.flows.tasks.assigned(&placement.target).count() + wave.add.len()))?;
         self.push_tasks(wave.remove.iter().map(|worker| (*worker, TaskStep::Remove)).collect())?;
         if placement.target.on == Distribution::All {
             self.push_tasks(wave.add.iter().map(|worker| (*worker, TaskStep::Add)).collect())?;
@@ -271,7 +272,8 @@ impl Draft {
         let [mut sent, mut restarted, mut enrolled, mut watched] = [const { Vec::new() }; 4];
         let staged = wave.stage.iter().map(|worker| (*worker, true));
         for (worker, is_staged) in staged.chain(wave.switch.iter().map(|worker| (*worker, false))) {
-            let Some((task, node)) = state.flows.task_at(&instance.name, worker).zip(state.nodes().node(worker)) else {
+            let Some((task, node)) = state.flows.tasks.at(&instance.name, worker).zip(state.nodes().node(worker))
+            else {
                 continue;
             };
             let need = survey.need(task, node, timers);
@@ -327,7 +329,7 @@ impl Draft {
         self.push(Step::Complete(Track::Spec))?;
         self.set_warning(self.instance().spec(), None)?;
         // A task's data policy depends on the instance's version too.
-        if self.state.flows.data_policy(&before) != self.state.flows.data_policy(&self.instance()) {
+        if self.state.flows.apps.data_policy(&before) != self.state.flows.apps.data_policy(&self.instance()) {
             self.push_where(TaskStep::Resend, &|_, _| true)?;
         }
         Ok(())
@@ -346,7 +348,7 @@ fn is_stranded(state: &State, instance: &Instance) -> bool {
             })
     };
     instance.moving_rollout().is_some_and(|rollout| rollout.wave > 0 && !rollout.is_rollback)
-        && state.flows.assigned_tasks(instance).all(has_never_run)
+        && state.flows.tasks.assigned(instance).all(has_never_run)
 }
 
 /// The context for steps that are only tried. No step depends on the time.
@@ -359,7 +361,7 @@ pub(super) fn has_work(state: &State, instance: &Instance, track: Track) -> bool
     let is_connected = |task: &Task| state.nodes().node(task.node).is_some_and(|node| !node.is_disconnected());
     let freeze = instance.freeze();
     let is_frozen = |task: &Task| state.nodes().node(task.node).is_some_and(|node| freeze.matches(node));
-    let missed = state.flows.missed_rollout(instance, track).map(|rollout| rollout.revision);
+    let missed = state.flows.catch_ups().missed_rollout(instance, track).map(|rollout| rollout.revision);
     let has_open_turn = |task: &Task| {
         task.should_run()
             && task.turn_since(track, 0).is_some_and(|turn| Some(turn.rollout) == missed && turn.result.is_none())
@@ -370,12 +372,12 @@ pub(super) fn has_work(state: &State, instance: &Instance, track: Track) -> bool
         Track::Spec => task.spec() != instance.spec() && is_connected(task) && !is_frozen(task),
         Track::Secrets => !task.previous_secrets.is_empty() && is_connected(task),
     };
-    instance.active_rollout(track).is_some() || state.flows.tasks_of_instance(&instance.name).any(is_behind)
+    instance.active_rollout(track).is_some() || state.flows.tasks.of_instance(&instance.name).any(is_behind)
 }
 
 /// The result with which a task counts in the current catch-up.
 fn catch_up_result(state: &State, instance: &Instance, task: &Task) -> Option<TurnResult> {
-    let (turn, missed) = task.turn.zip(state.flows.missed_rollout(instance, Track::Spec))?;
+    let (turn, missed) = task.turn.zip(state.flows.catch_ups().missed_rollout(instance, Track::Spec))?;
     let counts = task.should_run() && instance.active_rollout(Track::Spec).is_none() && missed.revision == turn.rollout;
     turn.result.filter(|_| counts)
 }
@@ -385,7 +387,7 @@ fn has_recovered(state: &State, instance: &Instance, task: &Task) -> bool {
     let works = |verdict: Verdict| !verdict.is_failing() && verdict != Verdict::Pending;
     catch_up_result(state, instance, task) == Some(TurnResult::Relapsed)
         && is_up(task)
-        && works(state.flows.verdict(task))
+        && works(state.flows.verdicts().of(task))
 }
 
 /// Whether a task waits for a wave with a change that it could not prepare before. Its own failure must not halt it.
@@ -406,16 +408,20 @@ fn is_prepared_after_failure(state: &State, instance: &Instance, task: &Task) ->
 
 /// Whether the tasks of a stopped instance are still starting again. Until then a wave would take them for broken ones.
 fn is_resuming(state: &State, instance: &Instance, timers: &mut Timers) -> bool {
-    let waves = instance.active_rollout(Track::Spec).or_else(|| state.flows.missed_rollout(instance, Track::Spec));
+    let waves =
+        instance.active_rollout(Track::Spec).or_else(|| state.flows.catch_ups().missed_rollout(instance, Track::Spec));
     let Some(waves) = waves.filter(|waves| waves.wave_revision < instance.revision) else { return false };
     let is_placing = || {
         let cause = state.unplaced(instance, 0).map(|unplaced| unplaced.cause);
-        let mut stopping = state.flows.tasks_of_instance(&instance.name).filter(|task| !task.assigned);
+        let mut stopping = state.flows.tasks.of_instance(&instance.name).filter(|task| !task.assigned);
         cause == Some(UnplacedCause::Placing)
             || stopping.any(|task| state.nodes().node(task.node).is_some_and(|node| !node.is_disconnected()))
     };
     let is_starting = state.flows.placed_tasks(instance).any(|(task, node)| {
-        task.turn.is_none() && !node.is_disconnected() && !is_up(task) && state.flows.verdict(task) == Verdict::Pending
+        task.turn.is_none()
+            && !node.is_disconnected()
+            && !is_up(task)
+            && state.flows.verdicts().of(task) == Verdict::Pending
     });
     timers.poll(Timer::Wave(instance.revision)) < waves.options.deadline_ms && (is_starting || is_placing())
 }

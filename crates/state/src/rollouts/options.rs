@@ -27,7 +27,7 @@ pub fn resolve_options(
 ) -> UpgradeOptions {
     let stored = instance.rollout_defaults.options();
     let inherited = match (kind, instance.running_rollout()) {
-        (ChangeKind::Upgrade(to), Some(running)) if flows.resolve_version(instance, to) == Some(running.to) => {
+        (ChangeKind::Upgrade(to), Some(running)) if flows.apps.resolve_version(instance, to) == Some(running.to) => {
             running.options
         }
         (ChangeKind::Upgrade(UpgradeTarget::Previous), _) => UpgradeOptions {
@@ -35,7 +35,7 @@ pub fn resolve_options(
             ..stored
         },
         // This continues the rollout of the current version, for the workers that have missed it.
-        (ChangeKind::Upgrade(to), None) if flows.resolve_version(instance, to) == Some(instance.version) => {
+        (ChangeKind::Upgrade(to), None) if flows.apps.resolve_version(instance, to) == Some(instance.version) => {
             UpgradeOptions { auto_rollback: instance.specification(instance.spec()).protects_below > 0, ..stored }
         }
         (ChangeKind::Upgrade(_), _) => stored,
@@ -67,7 +67,7 @@ pub(super) fn resolve_canary(
     canary.check()?;
     let name = &instance.name;
     let tasks = || flows.placed_tasks(instance);
-    let is_testable = tasks().next().is_some() && flows.process_differs(instance, instance.spec(), to);
+    let is_testable = tasks().next().is_some() && flows.specs().process_differs(instance, instance.spec(), to);
     let is_canary = canary.matcher();
     let placement = TargetPlacement::for_spec(flows, instance, to);
     let freeze = instance.freeze();
@@ -75,10 +75,12 @@ pub(super) fn resolve_canary(
     let matching = || tasks().map(|(_, node)| node).filter(|node| is_canary(node) && stays(node));
     let mut workers = matching().filter(|node| !freeze.matches(node)).peekable();
     let is_promoted = inherited.is_none()
-        && instance.running_rollout().is_some_and(|running| !flows.process_differs(instance, running.spec(), to));
+        && instance
+            .running_rollout()
+            .is_some_and(|running| !flows.specs().process_differs(instance, running.spec(), to));
     // As when only another site's directory changes.
     let spares_canary = matching().next().is_some()
-        && !matching().any(|node| flows.process_differs_on(instance, node.id, instance.spec(), to));
+        && !matching().any(|node| flows.specs().process_differs_on(instance, node.id, instance.spec(), to));
     let refusal = if given.is_none() && (!is_testable || is_promoted || spares_canary) {
         return Ok(None);
     } else if !is_testable && flows.moves().moves_tasks(instance, to) {
@@ -104,10 +106,10 @@ pub(crate) fn unused_options(flows: &Flows, before: &Instance, after: &Instance)
     let is_new = |rollout: &&Rollout| rollout.revision > before.spec_revision() && !rollout.is_rollback;
     let mut unused = Vec::new();
     if let Some(rollout) = after.moving_rollout().filter(is_new) {
-        let starts_new_process = flows.process_differs(after, after.spec(), rollout.spec());
+        let starts_new_process = flows.specs().process_differs(after, after.spec(), rollout.spec());
         unused.push((stored.canary.is_some() && !starts_new_process, "--canary", "a change of placement"));
         let unbound =
-            if flows.level() >= longshore_wire::level::ADOPTION_WAVES && flows.adopts_project(after, rollout.to) {
+            if flows.level() >= longshore_wire::level::ADOPTION_WAVES && flows.apps.adopts_project(after, rollout.to) {
                 "the tasks that are removed, or find nothing to adopt"
             } else {
                 "the tasks that are added or removed"
@@ -129,10 +131,10 @@ pub(crate) fn unused_options(flows: &Flows, before: &Instance, after: &Instance)
 pub(crate) fn missing_protections(flows: &Flows, before: &Instance, after: &Instance) -> Vec<String> {
     let is_new = |rollout: &&Rollout| rollout.revision > before.spec_revision() && !rollout.is_rollback;
     let Some(rollout) = after.rollout.as_ref().filter(is_new) else { return Vec::new() };
-    let Some((_, flow)) = flows.flow_of(after, rollout.to) else { return Vec::new() };
+    let Some((_, flow)) = flows.apps.flow_of(after, rollout.to) else { return Vec::new() };
     let (name, version) = (&after.name, rollout.to);
     let mut warnings = Vec::new();
-    if flow.data == DataPolicy::Scratch && flows.data_policy(before) != DataPolicy::Scratch {
+    if flow.data == DataPolicy::Scratch && flows.apps.data_policy(before) != DataPolicy::Scratch {
         warnings
             .push(format!("version {version} makes the data of '{name}' `scratch`, which is deleted without a copy"));
     }

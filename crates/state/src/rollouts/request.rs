@@ -46,7 +46,7 @@ pub(super) fn upgrade(
         return roll_back(draft, UpgradeOptions { auto_rollback: false, ..options });
     }
     let instance = draft.instance();
-    let version = draft.state.flows.resolve_version(&instance, target).unwrap_or(instance.version);
+    let version = draft.state.flows.apps.resolve_version(&instance, target).unwrap_or(instance.version);
     let desired = Specification { version, ..instance.base_spec() };
     mark_rolled_back(draft, &|_, left| left.version > version)?;
     change(draft, &Change { desired, options, gates, names_version: true, names_placement: false, is_upgrade: true })
@@ -71,7 +71,7 @@ pub(super) fn update(draft: &mut Draft, update: &Update) -> Result<(), Failure> 
     // A canary that the command stores is no reason to refuse its change of placement.
     let only_stores_canary = update.rollout_defaults.as_ref().is_some_and(|stored| stored.canary == gates.canary)
         && (!(update.changes_spec() || gates.now)
-            || !draft.state.flows.work_differs(&instance, &instance.specification(instance.spec()), &desired));
+            || !draft.state.flows.specs().work_differs(&instance, &instance.specification(instance.spec()), &desired));
     let gates = &RolloutGates {
         canary: gates.canary.clone().filter(|_| !only_stores_canary),
         // A selector that the command stores must end when it is no longer stored.
@@ -103,7 +103,7 @@ pub(super) fn promote(draft: &mut Draft, force: bool) -> Result<(), Failure> {
     }
     draft.push_where(TaskStep::Record(Track::Spec, TurnResult::Accepted), &|state, task| {
         let result = task.turn_since(Track::Spec, rollout.revision).and_then(|turn| turn.result);
-        force && result == Some(TurnResult::Passed) && state.flows.verdict(task).fault().is_some()
+        force && result == Some(TurnResult::Passed) && state.flows.verdicts().of(task).fault().is_some()
     })?;
     draft.push(Step::Promote)
 }
@@ -113,7 +113,8 @@ pub(super) fn change_secret(state: &State, command: &Command) -> Result<Vec<Roll
     let mut after = state.clone();
     after.execute(draft_context(state), command)?;
     let mut plans = Vec::new();
-    for instance in after.flows.instances().filter(|instance| instance.plan_revision > state.nodes().last_revision) {
+    for instance in after.flows.instances.iter().filter(|instance| instance.plan_revision > state.nodes().last_revision)
+    {
         // With a wrong value, a server may exit with code 0.
         let long_running = is_long_running(&state.flows, instance);
         let spec = Specification { long_running, ..instance.specification(instance.spec()).into_owned() };
@@ -130,14 +131,14 @@ pub(super) fn canary_problem(flows: &Flows, instance: &Instance, rollout: &Rollo
     for (task, node) in flows.placed_tasks(instance).filter(|(task, _)| task.spec() == rollout.spec()) {
         let Some(turn) = task.turn_since(Track::Spec, rollout.first_revision) else { continue };
         let describe = |problem: &str| format!("the canary task {} on '{}' {problem}", task.id, node.name);
-        let verdict = flows.verdict(task);
+        let verdict = flows.verdicts().of(task);
         let failure = match &verdict {
             _ if task.phase().is_some_and(Phase::is_failure) => task.recorded_change_failure(),
             _ if !task.runs_desired_spec() => None,
             Verdict::Failed(_) if !verdict.is_failing() && is_kept_since(task, rollout.first_revision) => None,
             Verdict::Failed(fault) => Some(fault.to_string()),
             // A canary has not proved to be healthy until it is promoted.
-            Verdict::Completed if others_keep_running && flows.lifetime(task).must_keep_running(false) => {
+            Verdict::Completed if others_keep_running && flows.catalog().lifetime(task).must_keep_running(false) => {
                 Some("has exited, while the other tasks keep running".to_owned())
             }
             _ => None,
@@ -247,8 +248,10 @@ fn purpose(flows: &Flows, instance: &Instance, to: u32, change: &Change) -> Opti
             || (task.has_failed_adoption() && change.names_version)
     };
     let retries_tasks = flows.placed_tasks(instance).any(|(task, node)| is_retried(task) && !freeze.matches(node));
-    let has_stragglers =
-        || flows.is_catch_up_halted(instance) || flows.stragglers(instance).any(|(_, node)| !node.is_disconnected());
+    let has_stragglers = || {
+        flows.catch_ups().is_halted(instance)
+            || flows.catch_ups().stragglers(instance).any(|(_, node)| !node.is_disconnected())
+    };
     match instance.unfinished_rollout() {
         _ if to != instance.spec() => Some(Purpose::Change),
         Some(last) if !last.is_retry => Some(Purpose::Change),
@@ -292,7 +295,7 @@ fn with_protections(flows: &Flows, instance: &Instance, to: u32, change: &Change
     let current = instance.specification(instance.spec());
     let mut spec = instance.specification(to).into_owned();
     let auto_rollback = change.options.auto_rollback;
-    if flows.work_differs(instance, &current, &spec) {
+    if flows.specs().work_differs(instance, &current, &spec) {
         let inherited = if spec.version == current.version { current.protects_below } else { 0 };
         spec.protects_below = if auto_rollback { to } else { inherited };
         spec.auto_rollback = auto_rollback;
@@ -309,11 +312,12 @@ fn with_protections(flows: &Flows, instance: &Instance, to: u32, change: &Change
             spec.auto_rollback = auto_rollback;
         }
     }
-    if flows.level() >= GATE && (change.gates.now || flows.work_differs(instance, &instance.base_spec(), &spec)) {
-        spec.outside_plan = flows.frozen_workers(instance);
+    if flows.level() >= GATE && (change.gates.now || flows.specs().work_differs(instance, &instance.base_spec(), &spec))
+    {
+        spec.outside_plan = flows.catch_ups().frozen_workers(instance);
     }
     if to != instance.spec() {
-        let flow = flows.flow_of(instance, spec.version);
+        let flow = flows.apps.flow_of(instance, spec.version);
         let is_job = flow.is_some_and(|(_, flow)| Lifetime::of(&flow.settings, true) == Lifetime::Job);
         spec.long_running = !is_job && is_long_running(flows, instance);
     }
@@ -323,12 +327,12 @@ fn with_protections(flows: &Flows, instance: &Instance, to: u32, change: &Change
 /// Whether the instance's tasks keep running: none of its current specification has completed, and one runs or did so
 /// at an earlier rollout.
 fn is_long_running(flows: &Flows, instance: &Instance) -> bool {
-    let tasks = || flows.assigned_tasks(instance);
+    let tasks = || flows.tasks.assigned(instance);
     let has_completed = instance.completed > 0
         || !instance.completed_partitions.is_empty()
         || tasks()
             .filter(|task| task.spec() == instance.spec())
-            .any(|task| task.state() == TaskState::Complete && !flows.verdict(task).is_failing());
+            .any(|task| task.state() == TaskState::Complete && !flows.verdicts().of(task).is_failing());
     let mut statuses = tasks().filter_map(|task| task.status.as_ref()).filter(|status| status.schedule.is_none());
     let mut earlier = instance.unfinished_rollout().map(Rollout::spec).into_iter().chain([instance.spec()]);
     !has_completed
@@ -338,8 +342,8 @@ fn is_long_running(flows: &Flows, instance: &Instance) -> bool {
 
 /// Refuses a change that names no version, but would return tasks of a failed rollout to an older one.
 fn check_keeps_version(flows: &Flows, instance: &Instance, desired: &Specification) -> Result<(), Failure> {
-    let mut started = flows.started_specs(instance);
-    for task in flows.tasks_of_instance(&instance.name).filter(|task| task.revision > instance.revision) {
+    let mut started = flows.specs().started(instance);
+    for task in flows.tasks.of_instance(&instance.name).filter(|task| task.revision > instance.revision) {
         started.insert(task.running_spec());
         let is_connected = flows.nodes().node(task.node).is_some_and(|node| !node.is_disconnected());
         if !is_connected || matches!(task.phase(), None | Some(Phase::Switching)) {

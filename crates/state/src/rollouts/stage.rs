@@ -106,7 +106,7 @@ impl Attempt<'_> {
             Some((Phase::Staged, _)) if task.has_current_terms() => Stage::Staged,
             Some((Phase::Due, _)) if task.has_current_terms() && task.waits_for_wave() => Stage::Staged,
             // A worker before 0.5.0 cannot stage, so a change that waits for its wave is not sent to it.
-            None if task.waits_for_wave() && !self.flows.can_stage(task.node) => Stage::Staged,
+            None if task.waits_for_wave() && !self.flows.nodes().can_stage(task.node) => Stage::Staged,
             // The worker has yet to acknowledge what it was sent.
             _ => self.until_deadline(Stage::Preparing, timers),
         };
@@ -170,7 +170,7 @@ impl Attempt<'_> {
     }
 
     fn flow(&self) -> Option<(&AppVersion, &Flow)> {
-        self.flows.flow_of(self.flows.instance(&self.task.instance)?, self.task.version)
+        self.flows.apps.flow_of(self.flows.instances.get(&self.task.instance)?, self.task.version)
     }
 
     fn extra_preparation_ms(&self, change: &Change) -> Option<u64> {
@@ -191,9 +191,9 @@ impl Attempt<'_> {
             && !matches!(flows.nodes().node_state(node), NodeState::Connecting | NodeState::NotConnected);
         let is_kept = is_kept_since(task, self.since);
         let verdict = if is_kept {
-            flows.verdict(task)
+            flows.verdicts().of(task)
         } else {
-            flows.verdict_after(task, if is_ready { timers.poll(Timer::Ready(task.revision, node.id)) } else { 0 })
+            flows.verdicts().after(task, if is_ready { timers.poll(Timer::Ready(task.revision, node.id)) } else { 0 })
         };
         match &verdict {
             // Its worker has yet to remove the old containers, or to start them again.
@@ -229,7 +229,7 @@ impl Attempt<'_> {
         } else {
             let message = task.current_status().and_then(|status| status.message.as_ref());
             let message = message.or(task.start_error.as_ref()).map(ToString::to_string);
-            flows.worker_too_old_reason(task).or_else(|| flows.resolver().secret_error(task)).or(message)
+            flows.task_views().worker_too_old_reason(task).or_else(|| flows.resolver().secret_error(task)).or(message)
         };
         Stage::Failed(with_detail(format!("was not ready within {} s", ready_deadline_ms / 1000), detail))
     }

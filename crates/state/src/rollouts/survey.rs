@@ -73,7 +73,7 @@ impl<'a> Survey<'a> {
             instance,
             track,
             rollout,
-            waves: rollout.or_else(|| state.flows.missed_rollout(instance, track)),
+            waves: rollout.or_else(|| state.flows.catch_ups().missed_rollout(instance, track)),
             freeze: instance.freeze(),
             has_stragglers: OnceCell::new(),
             has_earlier_adoption: OnceCell::new(),
@@ -128,7 +128,7 @@ impl<'a> Survey<'a> {
         };
         let members = tasks.into_iter().map(&mut member).collect();
         let leaving =
-            removed.iter().filter_map(|id| state.flows.task_at(&instance.name, *id).zip(state.nodes().node(*id)));
+            removed.iter().filter_map(|id| state.flows.tasks.at(&instance.name, *id).zip(state.nodes().node(*id)));
         let leaving = leaving.map(member).collect();
         let tally = self.waves.map(|it| Tally {
             passed: it.succeeded.saturating_sub(relapsed),
@@ -201,12 +201,12 @@ impl<'a> Survey<'a> {
     pub(super) fn baseline(&self, task: &Task) -> Baseline {
         match self.rollout.and_then(|rollout| task.turn_since(self.track, rollout.first_revision)) {
             Some(Turn { baseline: Baseline::Failing, result: Some(TurnResult::Passed), .. })
-                if self.state.flows.verdict(task) == Verdict::Healthy =>
+                if self.state.flows.verdicts().of(task) == Verdict::Healthy =>
             {
                 Baseline::Working
             }
             Some(earlier) => earlier.baseline,
-            None if self.state.flows.verdict(task).is_failing() => Baseline::Failing,
+            None if self.state.flows.verdicts().of(task).is_failing() => Baseline::Failing,
             None if self.track == Track::Spec && task.phase().is_some_and(Phase::is_failure) => Baseline::Behind,
             None => Baseline::Working,
         }
@@ -257,7 +257,7 @@ impl<'a> Survey<'a> {
     /// The stored batch size, while a task catches up for which the command's own was not meant.
     fn stored_batch_for_unfrozen(&self) -> Option<Batch> {
         let outside_plan = &self.instance.specs.get(&self.to)?.outside_plan;
-        let mut stragglers = self.state.flows.stragglers(self.instance);
+        let mut stragglers = self.state.flows.catch_ups().stragglers(self.instance);
         let applies = self.track == Track::Spec
             && self.rollout.is_none()
             && !outside_plan.is_empty()
@@ -274,7 +274,7 @@ impl<'a> Survey<'a> {
 
     fn ready_deadline_ms(&self, version: u32) -> u64 {
         let options = self.options();
-        let flow = self.state.flows.flow_of(self.instance, version);
+        let flow = self.state.flows.apps.flow_of(self.instance, version);
         flow.map_or(options.deadline_ms, |(_, flow)| ready_deadline_ms(flow, &options))
     }
 
@@ -283,7 +283,8 @@ impl<'a> Survey<'a> {
         let turn = task.turn_since(self.track, revision).filter(|turn| turn.rollout == revision)?;
         // A task that can start a change on which it has failed, for example with a new label, catches up anew.
         let is_prepared = task.is_staged()
-            && (matches!(task.phase(), Some(Phase::Staged | Phase::Due)) || !self.state.flows.can_stage(task.node));
+            && (matches!(task.phase(), Some(Phase::Staged | Phase::Due))
+                || !self.state.flows.nodes().can_stage(task.node));
         if self.track == Track::Spec && self.rollout.is_none() && turn.result.is_some() && is_prepared {
             return None;
         }

@@ -24,7 +24,7 @@ const FIRST_REPORT_MS: u64 = 10_000;
 /// the staged change at once.
 pub(super) fn is_cut_off(flows: &Flows, task: &Task, node: &Node, timers: &mut Timers) -> bool {
     task.is_staged()
-        && !flows.can_stage(node.id)
+        && !flows.nodes().can_stage(node.id)
         && !node.is_disconnected()
         && timers.poll(Timer::Connected(node.id)) >= FIRST_REPORT_MS
 }
@@ -48,14 +48,14 @@ pub(crate) fn uses_window(flows: &Flows, instance: &Instance, task: &Task, to: u
         Some(_) => instance.window.is_some() && !is_in_plan(),
         None => instance.window.is_some() && !(target.ignores_window && is_in_plan()),
     };
-    applies && flows.is_autonomous(task) && to > task.running_spec()
+    applies && flows.new_tasks().is_autonomous(task) && to > task.running_spec()
 }
 
 /// The terms of a task whose wave has come.
 pub(super) fn released(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> Terms {
     let target = instance.specification(to);
     let is_protected = target.auto_rollback || task.running_spec() < target.protects_below;
-    let trial = if is_protected || task.is_hand_run() { flows.trial(instance, task, to) } else { None };
+    let trial = if is_protected || task.is_hand_run() { flows.new_tasks().trial(instance, task, to) } else { None };
     Terms {
         wave_wait: WaveWait::Never,
         uses_window: uses_window(flows, instance, task, to),
@@ -80,11 +80,11 @@ pub(super) fn current(flows: &Flows, instance: &Instance, task: &Task, node: &No
         && !task.has_failed_adoption();
     let has_turn = rollout_to(instance, to).is_some_and(|it| task.turn_since(Track::Spec, it.revision).is_some());
     let catches_up = || {
-        !flows.work_differs(instance, &instance.specification(to), &instance.specification(instance.spec()))
-            && (is_in_wave || flows.halted_rollout(instance, Track::Spec).is_none())
+        !flows.specs().work_differs(instance, &instance.specification(to), &instance.specification(instance.spec()))
+            && (is_in_wave || flows.catch_ups().halted_rollout(instance, Track::Spec).is_none())
     };
     let is_target = (has_turn || catches_up()) && !instance.freeze().matches(node);
-    if !is_target && (flows.can_stage(node.id) || !is_in_wave) {
+    if !is_target && (flows.nodes().can_stage(node.id) || !is_in_wave) {
         Terms { wave_wait: WaveWait::Always, ..last }
     } else if is_in_wave {
         let terms = released(flows, instance, task, to);

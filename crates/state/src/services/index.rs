@@ -59,7 +59,7 @@ impl ServiceIndex {
     fn add_worker(&mut self, state: &State, node: &Node) {
         let mut member = Member::default();
         let site: Option<Arc<str>> = state.site_of(node).map(Arc::from);
-        for task in state.flows.tasks_on(node.id) {
+        for task in state.flows.tasks.on(node.id) {
             // A task counts until it has exited, and with a version that it may switch to while it is offline.
             for settings in state.possible_settings(task) {
                 for name in settings.serves.keys() {

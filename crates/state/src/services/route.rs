@@ -56,7 +56,7 @@ impl ServiceRequest {
             let message = format!("task {} does not declare this service and reach under `uses`", task.id);
             return Err(Failure::new(Code::Forbidden, message));
         }
-        if upstream.reach == Reach::Cluster && !state.flows.has_cluster_reach(task, &upstream.service) {
+        if upstream.reach == Reach::Cluster && !state.flows.rights().has_cluster_reach(task, &upstream.service) {
             let message = format!(
                 "permission denied: the current specification of instance '{}' does not use {} with reach = \"cluster\"",
                 task.instance, upstream.service
@@ -195,7 +195,7 @@ impl ServiceRequest {
     /// Looks up an indexed task in the state, and checks that it still serves the service within reach.
     fn provider<'a>(&self, state: &'a State, (node, instance): &TaskKey) -> Option<ServiceProvider<'a>> {
         let (app, name) = split_name(&self.upstream.service)?;
-        let task = state.flows.task_at(instance, *node).filter(|task| task.app == app)?;
+        let task = state.flows.tasks.at(instance, *node).filter(|task| task.app == app)?;
         state.provider(task, name).filter(|provider| self.reaches(state, provider.node))
     }
 

@@ -65,23 +65,29 @@ impl State {
             Edit::Put(bytes) => record::restore(self, longshore_wire::decode(bytes)?),
             Edit::LastRevision(revision) => self.nodes_mut().last_revision = *revision,
             Edit::Status(instance, node, status) => {
-                self.flows.modify_task(instance, *node, |task| task.status = status.as_deref().cloned())
+                self.flows.tasks.modify(instance, *node, |task| task.status = status.as_deref().cloned())
             }
             Edit::Unassign(instance, nodes) => {
                 for node in nodes {
-                    self.flows.modify_task(instance, *node, |task| task.assigned = false);
+                    self.flows.tasks.modify(instance, *node, |task| task.assigned = false);
                 }
             }
             Edit::RemoveTask(instance, node) => self.flows.remove_task(instance, *node),
             Edit::RemoveVersion(app, version) => {
-                if let Some(app) = self.flows.apps.get_mut(app) {
+                if let Some(app) = self.flows.apps.by_name.get_mut(app) {
                     Arc::make_mut(app).versions.remove(version);
                 }
             }
             Edit::RemoveApp(app) => {
-                self.flows.instances =
-                    self.flows.instances.clone().into_iter().filter(|(_, instance)| instance.app != *app).collect();
-                self.flows.apps.remove(app);
+                self.flows.instances.by_name = self
+                    .flows
+                    .instances
+                    .by_name
+                    .clone()
+                    .into_iter()
+                    .filter(|(_, instance)| instance.app != *app)
+                    .collect();
+                self.flows.apps.by_name.remove(app);
             }
         }
         Ok(Ok(Reply::Done))

@@ -165,10 +165,10 @@ pub(super) fn for_each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) ->
     let nodes = state.nodes().iter().map(|node| Record::Node(Cow::Borrowed(node)));
     let reserved =
         state.nodes().reserved_short_ids.iter().map(|(id, until)| Record::Reserved { short_id: *id, until: *until });
-    let versions = state.flows.apps().flat_map(|app| app.versions.values());
+    let versions = state.flows.apps.iter().flat_map(|app| app.versions.values());
     let apps = versions.map(|version| Record::AppVersion(Cow::Borrowed(version)));
-    let instances = state.flows.instances().map(|instance| Record::Instance(Cow::Borrowed(instance)));
-    let tasks = state.flows.tasks().map(|task| Record::Task(Cow::Borrowed(task)));
+    let instances = state.flows.instances.iter().map(|instance| Record::Instance(Cow::Borrowed(instance)));
+    let tasks = state.flows.tasks.iter().map(|task| Record::Task(Cow::Borrowed(task)));
     let full = state.dedup.full_groups().map(|(outcomes, last)| (Cow::Borrowed(outcomes), Some(last)));
     let groups = full.chain([(Cow::Owned(state.dedup.newest_group()), None)]);
     let outcomes = groups.map(|(outcomes, last)| Record::Outcomes { outcomes, last });
@@ -215,8 +215,7 @@ const fn list_fields(state: &State) {
         responses: _,
         dedup: _,
     } = state;
-    let Flows { auth: below, apps: _, instances: _, tasks: _, locations: _, secrets: _, tasks_by_node: _derived } =
-        below;
+    let Flows { auth: below, apps: _, instances: _, tasks: _, locations: _, secrets: _ } = below;
     let Auth {
         nodes: below,
         credentials: _,
@@ -291,17 +290,18 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
             let mut app = state
                 .flows
                 .apps
+                .by_name
                 .remove(&name)
                 .unwrap_or_else(|| Arc::new(App { name: name.clone(), versions: BTreeMap::new() }));
             Arc::make_mut(&mut app).versions.insert(version.version, version.into_owned());
-            state.flows.apps.insert(name, app);
+            state.flows.apps.by_name.insert(name, app);
         }
         Record::Instance(instance) => {
-            state.flows.instances.insert(instance.name.clone(), Arc::new(instance.into_owned()));
+            state.flows.instances.insert(instance.into_owned());
         }
         Record::DataLocation(location) => state.flows.locations.insert(location.into_owned()),
         Record::KnownData(key, known) => drop(state.flows.locations.known.insert(key, known)),
-        Record::Task(task) => state.flows.insert_task(task.into_owned()),
+        Record::Task(task) => state.flows.tasks.insert(task.into_owned()),
         Record::Outcomes { outcomes, last } => {
             Arc::make_mut(&mut state.dedup).restore_group(outcomes.into_owned(), last);
         }

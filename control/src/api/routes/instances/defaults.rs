@@ -20,10 +20,10 @@ pub(super) struct Given {
 /// # Errors
 /// If its data is pinned, and the default of `on` would start it on a worker without that data.
 pub(super) fn check(state: &State, spec: &InstanceSpec, given: Given) -> Result<Vec<String>, Failure> {
-    let stopped = state
-        .flows()
-        .instance(&spec.instance)
-        .filter(|it| it.desired_state == DesiredInstanceState::Stopped && it.app == spec.app && it.flow == spec.flow);
+    let stopped =
+        state.flows().instances().get(&spec.instance).filter(|it| {
+            it.desired_state == DesiredInstanceState::Stopped && it.app == spec.app && it.flow == spec.flow
+        });
     let Some(stopped) = stopped else { return Ok(Vec::new()) };
     Ok(check_placement(state, stopped, spec, given)?
         .into_iter()
@@ -33,9 +33,9 @@ pub(super) fn check(state: &State, spec: &InstanceSpec, given: Given) -> Result<
 
 /// Returns warnings about an instance that has just been started.
 pub(super) fn describe_start(before: &State, after: &State, name: &str) -> Vec<String> {
-    let Some(instance) = after.flows().instance(name) else { return Vec::new() };
-    let mut warnings = unmatched_selectors(after.flows(), before.flows().instance(name), instance);
-    let workers = Vec::from_iter(after.flows().tasks_of_instance(name).map(|task| task.node));
+    let Some(instance) = after.flows().instances().get(name) else { return Vec::new() };
+    let mut warnings = unmatched_selectors(after.flows(), before.flows().instances().get(name), instance);
+    let workers = Vec::from_iter(after.flows().tasks().of_instance(name).map(|task| task.node));
     // A real start has no tasks yet.
     if !workers.is_empty() {
         let version = instance.version;
@@ -90,10 +90,10 @@ fn check_placement(
 
     let selector = Selector::parse_for_flow(&spec.selector)?;
     let has_data = |node: &Node| {
-        state.flows().apps_with_data(name, node.id).any(|app| app == spec.app)
-            || state.flows().instances_pinned_to(node.id).contains(name.as_str())
+        state.flows().data().apps_with_data(name, node.id).any(|app| app == spec.app)
+            || state.flows().data().instances_pinned_to(node.id).contains(name.as_str())
     };
-    let is_pinned = state.flows().data_policy(stopped) == DataPolicy::Pinned;
+    let is_pinned = state.flows().apps().data_policy(stopped) == DataPolicy::Pinned;
     let mut workers = state.nodes().workers().filter(|node| selector.matches(node, node.state));
     if is_pinned
         && !given.on

@@ -55,7 +55,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Res
     }
     let dry_run = request.dry_run || request.rollout.dry_run;
     let state = api.read(Consistency::Linearizable).await?;
-    let command = Command::Update(Box::new(parse_update(&state, state.flows().find_instance(&name)?, request)?));
+    let command = Command::Update(Box::new(parse_update(&state, state.flows().instances().find(&name)?, request)?));
     if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command).await }
 }
 
@@ -108,7 +108,7 @@ async fn start_rollout(
     to: UpgradeTarget,
 ) -> Result<api::Instance, Problem> {
     let state = api.read(Consistency::Linearizable).await?;
-    let instance = state.flows().find_instance(name)?;
+    let instance = state.flows().instances().find(name)?;
     let to = request.to.map_or(to, UpgradeTarget::Version);
     let command = Command::Upgrade {
         instance: name.to_owned(),
@@ -128,7 +128,7 @@ fn running_rollout(instance: &Instance) -> Option<&Rollout> {
 fn simulate(api: &Context, state: &State, name: &str, command: &Command) -> Result<api::Instance, Problem> {
     mark_audited();
     let (after, plans) = changes::plan(state, command)?;
-    let described = views::instances::instance(api, &after, after.flows().find_instance(name)?);
+    let described = views::instances::instance(api, &after, after.flows().instances().find(name)?);
     Ok(api::Instance { dry_run: true, plan: plan_for(state, name, plans), ..described })
 }
 
@@ -142,7 +142,7 @@ async fn commit(api: &Context, state: &State, name: &str, command: Command) -> R
 /// Picks from `plans` the predicted effect of a command on the instance `name`. If there is none, the command leaves
 /// all of its tasks unchanged.
 fn plan_for(state: &State, name: &str, plans: Vec<InstancePlan>) -> Option<InstancePlan> {
-    let instance = state.flows().instance(name)?;
+    let instance = state.flows().instances().get(name)?;
     let unchanged = || InstancePlan {
         instance: name.to_owned(),
         from_version: instance.version,

@@ -98,14 +98,14 @@ fn write_queue(encoder: &mut DescriptorEncoder<'_>, queue: &Queue, now_ms: u64) 
 }
 
 fn write_tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
-    let counts = state.flows().instances().flat_map(|instance| {
+    let counts = state.flows().instances().iter().flat_map(|instance| {
         let states = task_states(state, instance, now_ms);
         let count = |counted_state| states.iter().filter(|state| **state == counted_state).count() as u64;
         TASK_STATES.map(|state| ([instance.name.clone(), state.to_string()], count(state)))
     });
     write_family(encoder, ("longshore_tasks", "Tasks by instance and state."), [INSTANCE_LABEL, "state"], counts)?;
 
-    let unplaced = state.flows().instances().map(|instance| {
+    let unplaced = state.flows().instances().iter().map(|instance| {
         ([instance.name.clone()], state.unplaced(instance, now_ms).map_or(0, |unplaced| unplaced.count as u64))
     });
     write_family(
@@ -116,8 +116,8 @@ fn write_tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) 
     )?;
 
     // This is a gauge because the sum decreases when a task is replaced.
-    let restarts = state.flows().instances().map(|instance| {
-        let reports = state.flows().tasks_of_instance(&instance.name).filter_map(|task| task.current_status());
+    let restarts = state.flows().instances().iter().map(|instance| {
+        let reports = state.flows().tasks().of_instance(&instance.name).filter_map(|task| task.current_status());
         ([instance.name.clone()], reports.map(|report| u64::from(report.restarts)).sum::<u64>())
     });
     write_family(
@@ -132,8 +132,8 @@ fn write_tasks(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) 
 fn write_health(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
     let mut unhealthy = Vec::new();
     let mut failures = Vec::new();
-    for instance in state.flows().instances() {
-        let tasks = || state.flows().tasks_of_instance(&instance.name);
+    for instance in state.flows().instances().iter() {
+        let tasks = || state.flows().tasks().of_instance(&instance.name);
         let counts = tasks().filter_map(|task| Some(u64::from(task.current_status()?.health.as_ref()?.failures)));
         let Some(sum) = counts.reduce(u64::saturating_add) else { continue };
         let states = tasks().zip(task_states(state, instance, now_ms));
@@ -150,14 +150,15 @@ fn write_health(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64)
 /// Writes the counts of overdue, finished and failed runs of scheduled tasks.
 fn write_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
     let flows = state.flows();
-    let watched = flows.instances().filter(|instance| flows.overdue_limit_ms(instance).is_some());
-    let overdue = watched.map(|instance| ([instance.name.clone()], flows.overdue_runs(instance, now_ms).len() as u64));
+    let watched = flows.instances().iter().filter(|instance| flows.apps().overdue_limit_ms(instance).is_some());
+    let overdue =
+        watched.map(|instance| ([instance.name.clone()], flows.overdue().runs(instance, now_ms).len() as u64));
     let help = "Number of tasks without a successful run within their `schedule.overdue`.";
     write_family(encoder, ("longshore_scheduled_runs_overdue", help), [INSTANCE_LABEL], overdue)?;
     let sums = |count: fn(&ScheduleStatus) -> u64| {
-        state.flows().instances().filter_map(move |instance| {
+        state.flows().instances().iter().filter_map(move |instance| {
             let counts =
-                state.flows().tasks_of_instance(&instance.name).filter_map(|task| task.schedule_status().map(count));
+                state.flows().tasks().of_instance(&instance.name).filter_map(|task| task.schedule_status().map(count));
             Some(([instance.name.clone()], counts.reduce(u64::saturating_add)?))
         })
     };
@@ -170,7 +171,7 @@ fn write_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u
 /// Writes the metrics of rollouts that need an operator, and of the tasks that changes have not reached.
 fn write_changes(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
     let has_rollout = |wanted: RolloutState| {
-        state.flows().instances().map(move |instance| {
+        state.flows().instances().iter().map(move |instance| {
             let secret_rollout = instance.secret_rollout.as_ref().map(|secrets| &secrets.rollout);
             let mut states = instance.rollout.iter().chain(secret_rollout).map(rollout_state);
             ([instance.name.clone()], u64::from(!instance.is_stopped() && states.any(|state| state == wanted)))
@@ -182,13 +183,13 @@ fn write_changes(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Res
     write_family(encoder, ("longshore_rollout_failed", help), [INSTANCE_LABEL], has_rollout(RolloutState::Failed))?;
 
     let count_tasks = |is_counted: fn(&State, &Task) -> bool| {
-        state.flows().instances().map(move |instance| {
-            let tasks = state.flows().tasks_of_instance(&instance.name).filter(|task| is_counted(state, task));
+        state.flows().instances().iter().map(move |instance| {
+            let tasks = state.flows().tasks().of_instance(&instance.name).filter(|task| is_counted(state, task));
             ([instance.name.clone()], tasks.count() as u64)
         })
     };
     let help = "Number of tasks on which the latest change failed.";
-    let failed = count_tasks(|state, task| state.flows().change_failure(task).is_some());
+    let failed = count_tasks(|state, task| state.flows().verdicts().change_failure(task).is_some());
     write_family(encoder, ("longshore_tasks_change_failed", help), [INSTANCE_LABEL], failed)?;
     let help = "Number of tasks that lack the newest value of a secret.";
     let outdated = count_tasks(|state, task| !state.flows().resolver().outdated_secrets(task).is_empty());
@@ -198,8 +199,12 @@ fn write_changes(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Res
 /// Writes the metrics of blocked tasks, their backlog and their losses. Every instance has the series from its start,
 /// because Prometheus cannot see an increase in a series that has just appeared.
 fn write_delivery(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
-    let all: Vec<_> =
-        state.flows().instances().map(|instance| (&instance.name, Totals::new(state, instance, now_ms))).collect();
+    let all: Vec<_> = state
+        .flows()
+        .instances()
+        .iter()
+        .map(|instance| (&instance.name, Totals::new(state, instance, now_ms)))
+        .collect();
     let mut write = |name, help, value: fn(&Totals) -> u64| {
         // Workers report these values, and a gauge above `i64::MAX` would fail the whole scrape.
         let series =
@@ -222,8 +227,9 @@ fn task_states(state: &State, instance: &Instance, now_ms: u64) -> Vec<TaskState
     let worker = |id| state.nodes().node(id).map(|node| state.nodes().node_state(node));
     state
         .flows()
-        .tasks_of_instance(&instance.name)
-        .map(|task| state.flows().task_view(task, worker(task.node), now_ms).state)
+        .tasks()
+        .of_instance(&instance.name)
+        .map(|task| state.flows().task_views().of(task, worker(task.node), now_ms).state)
         .collect()
 }
 

@@ -10,7 +10,7 @@ use std::fmt;
 pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
     let mut groups = BTreeMap::<_, Vec<&OutboxBacklog>>::new();
     // An empty outbox has series too, so that a graph returns to zero.
-    for app in state.flows().apps() {
+    for app in state.flows().apps().iter() {
         let flows = app.versions.values().flat_map(|version| version.manifest.flows.values());
         groups.extend(flows.flat_map(|flow| &flow.topics).map(|topic| ([&app.name, topic], Vec::new())));
     }

@@ -147,7 +147,7 @@ async fn commit_node_update(api: &Context, change: &NodeUpdate, nodes: Vec<NodeI
             }
             commands.push(Command::SetLabels { nodes: nodes.to_vec(), set: set.clone(), removed: removed.clone() });
         }
-        if change.empty && nodes.iter().any(|node| api.group.state().flows().has_known_data(*node)) {
+        if change.empty && nodes.iter().any(|node| api.group.state().flows().locations().has_known_data(*node)) {
             commands.push(Command::AcceptEmptyData(nodes.to_vec()));
         }
         if let Some(desired) = desired {

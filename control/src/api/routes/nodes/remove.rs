@@ -95,7 +95,7 @@ async fn remove_absent(
         // A replaced machine has passed its labels on, and with them the record of its secrets.
         let successor = state.auth().replaced_worker(worker.id).and_then(|old| state.nodes().node(old.successor?));
         response.secrets =
-            state.flows().exposed_secrets(successor.unwrap_or(worker)).iter().map(describe_secret).collect();
+            state.flows().resolver().exposed_secrets(successor.unwrap_or(worker)).iter().map(describe_secret).collect();
     }
     Ok(response)
 }
@@ -111,7 +111,8 @@ async fn lock_out(
     let revoked_credentials = revoke_credentials(api, before, worker.id).await?;
     let is_gone = |state: &State| state.nodes().node(worker.id).is_none_or(Node::is_disconnected);
     let _ = timeout(DISCONNECT_TIMEOUT, api.group.changed().wait_for(|()| is_gone(&api.group.state()))).await;
-    let mut pinned = Vec::from_iter(before.flows().instances_pinned_to(worker.id).iter().map(ToString::to_string));
+    let mut pinned =
+        Vec::from_iter(before.flows().data().instances_pinned_to(worker.id).iter().map(ToString::to_string));
     if query.force {
         pinned.clear();
     }
@@ -122,14 +123,14 @@ async fn lock_out(
     } else {
         Some(format!("the session of '{}' has not been closed yet", worker.name))
     };
-    let unfinished = before.flows().tasks_on(worker.id).filter(|task| !task.state().is_final());
+    let unfinished = before.flows().tasks().on(worker.id).filter(|task| !task.state().is_final());
     Ok(RemovedNode {
         removed: pending.is_none() && pinned.is_empty(),
         pending,
         pinned,
         outbox_warning: outbox::node_warning(before, worker),
         revoked_credentials,
-        secrets: before.flows().exposed_secrets(worker).iter().map(describe_secret).collect(),
+        secrets: before.flows().resolver().exposed_secrets(worker).iter().map(describe_secret).collect(),
         ..removal_response(worker.id, &worker.name, &Vec::from_iter(unfinished.map(|task| &task.id)))
     })
 }
@@ -189,10 +190,10 @@ fn check_removal<'a>(state: &'a State, node: &Node, force: bool) -> Result<Vec<&
         }
         return Err(Failure::new(Code::Conflict, message));
     }
-    state.flows().check_no_leases(node, now_ms())?;
+    state.flows().leases().check_no_leases(node, now_ms())?;
     // A disconnected worker may still be running the tasks that it last reported.
     let unfinished: Vec<&TaskId> =
-        state.flows().tasks_on(node.id).filter(|task| !task.state().is_final()).map(|task| &task.id).collect();
+        state.flows().tasks().on(node.id).filter(|task| !task.state().is_final()).map(|task| &task.id).collect();
     if !force && !unfinished.is_empty() {
         let message = format!(
             "worker '{}' is not connected, and its tasks may still run there: {}. Reconnect the worker and stop them, \
@@ -202,7 +203,7 @@ fn check_removal<'a>(state: &'a State, node: &Node, force: bool) -> Result<Vec<&
         );
         return Err(Failure::new(Code::Conflict, message));
     }
-    if !force && let Some(instance) = state.flows().instances_pinned_to(node.id).first() {
+    if !force && let Some(instance) = state.flows().data().instances_pinned_to(node.id).first() {
         let message = format!(
             "the instance '{instance}' is pinned to worker '{}', which has its data; --force (force=true) releases the pin, and \
              the instance starts without that data",

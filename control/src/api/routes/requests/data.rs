@@ -62,7 +62,7 @@ async fn send_data_change(
     app.iter().try_for_each(|app| check_name("app", app)).map_err(Problem::invalid)?;
     let state = api.read(Consistency::Linearizable).await?;
     let targets = Targets { selector, nodes, task: None }.resolve(&site.view(Arc::clone(&state)))?;
-    let request = make_request(DataFilter { instance, app, copy }, state.flows().newest_revision());
+    let request = make_request(DataFilter { instance, app, copy }, state.flows().nodes().newest_revision());
     tracing::info!(target: "longshore::audit", who = caller.0, ?request, workers = targets.len(), "audit: data");
     let batch = targets::parse_batch(batch, targets.len())?;
     send_to_workers(
@@ -108,7 +108,7 @@ fn send_to_workers(
 fn describe(state: &State, node: NodeId, copy: DataCopy) -> DataFolder {
     let DataCopy { app, instance, policy, size, last_used, in_use, copy, path, removal, outbox } = copy;
     let outbox = outbox.map(|backlog| longshore_problems::blockage::describe_outbox(state, node, &backlog));
-    let expires = removal.and_then(|revision| state.flows().data_expiry(&app, revision, now_ms()));
+    let expires = removal.and_then(|revision| state.flows().removals().data_expiry(&app, revision, now_ms()));
     let policy = match policy {
         DataPolicy::Keep => "keep",
         DataPolicy::Scratch => "scratch",
@@ -151,11 +151,11 @@ fn location_updates(state: &State, node: NodeId, request: &DataRequest, copies: 
     match request {
         // Update the location even if the worker had nothing to remove: a pin remains for an empty directory.
         DataRequest::Remove(filter) if filter.copy.is_none() => {
-            let apps = state.flows().apps_with_data(&filter.instance, node);
+            let apps = state.flows().data().apps_with_data(&filter.instance, node);
             let apps = apps.filter(|app| filter.app.as_ref().is_none_or(|filter_app| filter_app == app));
             apps.map(|app| command(filter, app, false)).collect()
         }
-        DataRequest::Restore { filter, .. } if state.flows().tracks_data() => {
+        DataRequest::Restore { filter, .. } if state.flows().nodes().tracks_data() => {
             let restored = copies.first().filter(|copy| check_name("app", &copy.app).is_ok());
             Vec::from_iter(restored.map(|copy| command(filter, &copy.app, true)))
         }

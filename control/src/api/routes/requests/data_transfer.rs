@@ -91,7 +91,7 @@ async fn load(api: Api, input: Input<0, (), LoadData>) -> LinesResponse<Transfer
         user: workload.user,
         keep_owners: workload.keep_owners,
         policy: workload.policy,
-        revision: state.flows().newest_revision(),
+        revision: state.flows().nodes().newest_revision(),
         size: file.map_or(0, |file| file.size),
         unpacked_size: unpacked_size.unwrap_or(0),
         content: content.map(|content| FileContent { holder: api.node_id, ..content }),
@@ -112,10 +112,10 @@ async fn load(api: Api, input: Input<0, (), LoadData>) -> LinesResponse<Transfer
 
 /// Warns if pins reserve all of an instance's tasks for other workers. It names none, as they may be at other sites.
 fn pin_warning(state: &State, instance: &str, worker: &Node) -> Option<String> {
-    let record = state.flows().instance(instance)?;
+    let record = state.flows().instances().get(instance)?;
     let task_count = record.on.task_count()?;
     let group = state.nodes().workers().filter(|node| record.group_of(node) == record.group_of(worker));
-    let has_pin = |node: &Node| state.flows().instances_pinned_to(node.id).contains(instance);
+    let has_pin = |node: &Node| state.flows().data().instances_pinned_to(node.id).contains(instance);
     if has_pin(worker) || group.filter(|node| has_pin(node)).count() < task_count {
         return None;
     }

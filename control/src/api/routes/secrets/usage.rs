@@ -22,7 +22,7 @@ pub(super) struct OutdatedIndex(HashMap<String, Outdated>);
 impl OutdatedIndex {
     pub(super) fn new(state: &State) -> Self {
         let mut entries = HashMap::<String, Outdated>::new();
-        for task in state.flows().tasks() {
+        for task in state.flows().tasks().iter() {
             for outdated in state.flows().resolver().outdated_secrets(task) {
                 let entry = entries.entry(outdated.newest.to_string()).or_default();
                 entry.tasks += 1;
@@ -43,7 +43,7 @@ impl OutdatedIndex {
 pub(super) fn unreached_workers(state: &State, secret: &SecretName) -> Vec<String> {
     let is_outdated = |worker: &NodeId| {
         let mut outdated =
-            state.flows().tasks_on(*worker).flat_map(|task| state.flows().resolver().outdated_secrets(task));
+            state.flows().tasks().on(*worker).flat_map(|task| state.flows().resolver().outdated_secrets(task));
         outdated.any(|outdated| outdated.newest.app == secret.app && outdated.newest.name == secret.name)
     };
     let disconnected = state.nodes().workers().filter(|worker| worker.is_disconnected()).map(|worker| worker.id);

@@ -31,7 +31,7 @@ pub(super) fn secret_rollout(state: &State, instance: &Instance, secrets: &Secre
         kind: Some(api::RolloutKind::Secrets),
         secrets: secrets.secrets.iter().cloned().collect(),
         secret_operation: Some(enums::secret_operation(secrets.kind)),
-        ..describe(state, instance, &secrets.rollout, |task| !state.flows().has_pending_secrets(task))
+        ..describe(state, instance, &secrets.rollout, |task| !task.has_pending_secrets())
     }
 }
 
@@ -116,10 +116,10 @@ fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: i
     };
     let is_of_spec = instance.rollout.as_ref().is_some_and(|last| last.revision == rollout.revision);
     for (task, node) in state.flows().placed_tasks(instance) {
-        let is_working =
-            (task.state() == TaskState::Running || task.is_on_schedule()) && !state.flows().verdict(task).is_failing();
+        let is_working = (task.state() == TaskState::Running || task.is_on_schedule())
+            && !state.flows().verdicts().of(task).is_failing();
         described.tasks += 1;
-        if is_of_spec && state.flows().is_frozen_behind(instance, task, node) {
+        if is_of_spec && state.flows().catch_ups().is_frozen_behind(instance, task, node) {
             described.frozen += 1;
         } else if has_target(task) {
             let is_ready = task.is_done() || (is_working && !node.is_disconnected());

@@ -15,8 +15,11 @@ use std::collections::BTreeMap;
 /// Counts, for each secret, the instance's tasks that lack its newest value.
 pub(super) fn outdated_secrets(state: &State, instance: &Instance) -> Vec<api::OutdatedSecret> {
     let mut by_name = BTreeMap::<String, api::OutdatedSecret>::new();
-    for outdated in
-        state.flows().tasks_of_instance(&instance.name).flat_map(|task| state.flows().resolver().outdated_secrets(task))
+    for outdated in state
+        .flows()
+        .tasks()
+        .of_instance(&instance.name)
+        .flat_map(|task| state.flows().resolver().outdated_secrets(task))
     {
         let entry = by_name.entry(outdated.newest.qualified()).or_default();
         entry.tasks += 1;
@@ -27,14 +30,17 @@ pub(super) fn outdated_secrets(state: &State, instance: &Instance) -> Vec<api::O
 
 /// Describes the instance's tasks on which the latest change failed. Returns `None` if there are none.
 pub(super) fn failed_changes(state: &State, instance: &Instance) -> Option<api::FailedChanges> {
-    let failed =
-        state.flows().tasks_of_instance(&instance.name).filter(|task| state.flows().change_failure(task).is_some());
+    let failed = state
+        .flows()
+        .tasks()
+        .of_instance(&instance.name)
+        .filter(|task| state.flows().verdicts().change_failure(task).is_some());
     let failed: Vec<_> = tasks::sorted(state, failed).collect();
     let listed = failed.iter().take(MAX_LISTED_WORKERS).map(|task| api::FailedChange {
         task: task.id.to_string(),
         node: state.nodes().node_name(task.node),
         version: task.running_version(),
-        reason: state.flows().change_failure(task).unwrap_or_default(),
+        reason: state.flows().verdicts().change_failure(task).unwrap_or_default(),
         rolled_back: task.change().is_some_and(|change| change.phase == Phase::RolledBack),
     });
     (!failed.is_empty()).then(|| api::FailedChanges { count: failed.len(), tasks: listed.collect() })
@@ -64,7 +70,7 @@ fn protections(state: &State, instance: &Instance) -> Vec<api::Protection> {
     if instance.window.is_some() {
         protections.push(api::Protection::Window);
     }
-    let version = state.flows().app(&instance.app).and_then(|app| app.versions.get(&instance.version));
+    let version = state.flows().apps().get(&instance.app).and_then(|app| app.versions.get(&instance.version));
     if let Some(flow) = version.and_then(|version| version.manifest.flows.get(&instance.flow))
         && !flow.secrets.is_empty()
         && (flow.settings.schedule.is_some() || flow.settings.restart == RestartPolicy::Never)

@@ -1,7 +1,7 @@
 //! Canaries: the first wave of a rollout is chosen by the operator, and the rest waits for a promotion.
 
 use super::WaveResult;
-use crate::flows::Flows;
+use crate::flows::legacy::{LegacyCommands, LegacyRules};
 use crate::flows::options::Canary;
 use crate::flows::record::Instance;
 use crate::flows::rollout::{CanaryPhase, Rollout};
@@ -12,11 +12,11 @@ use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::{Code, Failure};
 
-impl Flows {
+impl<'a> LegacyRules<'a> {
     /// Chooses the canary of a new rollout to `to`: the requested one, or else that of a rollout which was never
     /// promoted, or else the stored one. A rollout that restarts no task has nothing to test.
     pub(super) fn choose_canary(
-        &self,
+        self,
         instance: &Instance,
         to: u32,
         requested: Option<&Canary>,
@@ -28,10 +28,10 @@ impl Flows {
             Some(canary) => canary,
         };
         canary.check()?;
-        let has_tasks = self.placed_tasks(instance).next().is_some();
-        let restarts_tasks = has_tasks && self.process_differs(instance, instance.spec(), to);
+        let has_tasks = self.flows.placed_tasks(instance).next().is_some();
+        let restarts_tasks = has_tasks && self.flows.specs().process_differs(instance, instance.spec(), to);
         let is_canary = canary.matcher();
-        let mut canaries = self.placed_tasks(instance).filter(|(_, node)| is_canary(node)).peekable();
+        let mut canaries = self.flows.placed_tasks(instance).filter(|(_, node)| is_canary(node)).peekable();
         let name = &instance.name;
         let error = if canaries.peek().is_none() && (restarts_tasks || requested.is_some()) {
             format!("the canary `{canary}` matches no task of '{name}'; see `longshore flow show {name}`")
@@ -44,7 +44,7 @@ impl Flows {
     }
 
     /// Narrows the tasks that need the target specification to the canaries among them.
-    pub(super) fn select_canaries(&self, instance: &Instance, rollout: &Rollout, tasks: &mut Vec<(&Task, &Node)>) {
+    pub(super) fn select_canaries(self, instance: &Instance, rollout: &Rollout, tasks: &mut Vec<(&Task, &Node)>) {
         let Some(canary) = &rollout.canary else { return };
         let is_canary = canary.matcher();
         tasks.retain(|(_, node)| is_canary(node));
@@ -60,29 +60,33 @@ impl Flows {
 
     /// Whether no canary has switched yet, and one still can. After a label change the selector may match no task. The
     /// rollout then waits, and only a forced promotion continues it.
-    pub(super) fn awaits_canary(&self, instance: &Instance, rollout: &Rollout) -> bool {
+    pub(super) fn awaits_canary(self, instance: &Instance, rollout: &Rollout) -> bool {
         let is_canary = rollout.canary.as_ref().unwrap_or(&Canary::Off).matcher();
-        let mut placed = self.placed_tasks(instance).peekable();
+        let mut placed = self.flows.placed_tasks(instance).peekable();
         let may_get_canary = placed.peek().is_none() || placed.any(|(_, node)| is_canary(node));
         may_get_canary && self.tested_canaries(instance, rollout).next().is_none()
     }
 
     /// The canaries that have switched to the rollout's target.
-    pub(super) fn tested_canaries(&self, instance: &Instance, rollout: &Rollout) -> impl Iterator<Item = &Task> {
+    pub(super) fn tested_canaries(self, instance: &Instance, rollout: &Rollout) -> impl Iterator<Item = &'a Task> {
         let is_canary = rollout.canary.as_ref().unwrap_or(&Canary::Off).matcher();
         let target = instance.specification(rollout.spec()).into_owned();
         let is_tested = move |task: &Task| {
             let has_switched = task.runs_desired_spec() || task.phase() == Some(Phase::AfterRun);
-            has_switched && !task.is_staged() && !self.needs_restart(instance, task, &target)
+            has_switched && !task.is_staged() && !self.flows.needs_restart(instance, task, &target)
         };
-        self.placed_tasks(instance).filter(move |(task, node)| is_canary(node) && is_tested(task)).map(|(task, _)| task)
+        self.flows
+            .placed_tasks(instance)
+            .filter(move |(task, node)| is_canary(node) && is_tested(task))
+            .map(|(task, _)| task)
     }
 
     /// For a rollout that waits for `flow promote`: why its canaries no longer show that the target works; `None` if
     /// they still do.
-    pub(crate) fn legacy_canary_problem(&self, instance: &Instance, rollout: &Rollout) -> Option<String> {
+    pub(crate) fn legacy_canary_problem(self, instance: &Instance, rollout: &Rollout) -> Option<String> {
         let tested: Vec<&Task> = self.tested_canaries(instance, rollout).collect();
-        let others = self.placed_tasks(instance).map(|(task, _)| task).filter(|task| task.spec() == rollout.spec());
+        let others =
+            self.flows.placed_tasks(instance).map(|(task, _)| task).filter(|task| task.spec() == rollout.spec());
         let describe = |task: &Task| {
             let has_crashed =
                 |status: &TaskStatus| status.restarts > 0 && status.exit_code.is_some_and(|code| code != 0);
@@ -97,23 +101,25 @@ impl Flows {
             } else {
                 return None;
             };
-            Some(format!("the canary task {} on '{}' {problem}", task.id, self.nodes().node_name(task.node)))
+            Some(format!("the canary task {} on '{}' {problem}", task.id, self.flows.nodes().node_name(task.node)))
         };
         let problem = tested.iter().copied().chain(others).filter(|task| !task.is_already_failing()).find_map(describe);
         problem.or_else(|| tested.is_empty().then(|| "no canary task is left".to_owned()))
     }
+}
 
+impl LegacyCommands<'_> {
     /// Continues a rollout that waits for `flow promote` after its canaries. Unless `force` is set, the canaries must
     /// still work.
     pub(crate) fn promote(&mut self, ctx: ApplyContext, name: &str, force: bool) -> Outcome {
-        let instance = self.active_instance(name)?;
+        let instance = self.flows.instances.find_active(name)?;
         let Some(rollout) = instance.rollout.as_ref().filter(|rollout| rollout.awaits_promotion()) else {
             let message = format!(
                 "cannot promote '{name}': no rollout is waiting for promotion; see `longshore flow show {name}`"
             );
             return Err(Failure::new(Code::Conflict, message));
         };
-        if !force && let Some(problem) = self.legacy_canary_problem(instance, rollout) {
+        if !force && let Some(problem) = self.flows.legacy().legacy_canary_problem(instance, rollout) {
             let message = format!(
                 "cannot promote '{name}': {problem}; run `longshore flow rollback {name}`, or promote with --force"
             );
@@ -121,7 +127,7 @@ impl Flows {
         }
         let start =
             WaveResult { instance: name.to_owned(), wave_revision: rollout.wave_revision, ..Default::default() };
-        self.modify_instance(name, |instance| {
+        self.flows.instances.modify(name, |instance| {
             if let Some(rollout) = &mut instance.rollout {
                 rollout.canary_phase = Some(CanaryPhase::Promoted);
             }

@@ -1,23 +1,25 @@
 //! Converts all rollouts when the cluster reaches feature level 10. No task gets another revision or attempt, because a
 //! higher one would retry a version that its worker has rolled back.
 
-use crate::flows::Flows;
+use crate::flows::legacy::LegacyCommands;
 use crate::flows::record::Instance;
 use crate::flows::rollout::{Baseline, Rollout, RolloutState, Turn, TurnResult};
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
 use longshore_wire::task::TaskState;
 
-impl Flows {
+impl LegacyCommands<'_> {
     pub(crate) fn convert_rollouts(&mut self, ctx: ApplyContext) {
-        let update = self.next_revision(ctx);
-        for mut instance in self.active_instances().map(|it| self.with_stored_specs(it)).collect::<Vec<_>>() {
-            let has_completed = self.tasks_of_instance(&instance.name).any(Task::has_completed);
+        let update = self.flows.next_revision(ctx);
+        for mut instance in
+            self.flows.instances.active().map(|it| self.flows.specs().with_stored_specs(it)).collect::<Vec<_>>()
+        {
+            let has_completed = self.flows.tasks.of_instance(&instance.name).any(Task::has_completed);
             convert_specs(&mut instance, has_completed);
             let secret_rollout = instance.secret_rollout.as_ref().map(|last| &last.rollout);
             let secret_rollout = secret_rollout.filter(|rollout| rollout.state != RolloutState::Complete);
             let mut has_had_tasks = false;
-            for mut task in self.tasks_of_instance(&instance.name).cloned().collect::<Vec<_>>() {
+            for mut task in self.flows.tasks.of_instance(&instance.name).cloned().collect::<Vec<_>>() {
                 task.turn = instance.unfinished_rollout().and_then(|rollout| turn(&instance, rollout, &task));
                 task.secret_turn = secret_rollout.and_then(|rollout| secret_turn(rollout, &task));
                 task.has_been_healthy = matches!(task.state(), TaskState::Running | TaskState::Complete)
@@ -27,14 +29,14 @@ impl Flows {
                     task.update = update;
                     has_had_tasks = true;
                 }
-                self.insert_task(task);
+                self.flows.tasks.insert(task);
             }
             if let Some(rollout) = &mut instance.rollout {
                 rollout.has_had_tasks = has_had_tasks;
             }
-            self.modify_instance(&instance.name.clone(), |stored| *stored = instance);
+            self.flows.instances.modify(&instance.name.clone(), |stored| *stored = instance);
         }
-        self.choose_specs_again(ctx);
+        self.flows.choose_specs_again(ctx);
     }
 }
 

@@ -52,10 +52,10 @@ struct Criteria<'a> {
 impl<'a> Criteria<'a> {
     /// Derives the criteria from the rollout's options and the instance's flow in app version `version`.
     fn new(state: &'a Flows, instance: &Instance, rollout: &Rollout, version: u32) -> Option<Self> {
-        let downloads = state.tasks_of_instance(&instance.name).filter_map(|task| task.change()?.download);
+        let downloads = state.tasks.of_instance(&instance.name).filter_map(|task| task.change()?.download);
         Some(Self {
             state,
-            ready_deadline_ms: ready_deadline_ms(state.flow_of(instance, version)?.1, &rollout.options),
+            ready_deadline_ms: ready_deadline_ms(state.apps.flow_of(instance, version)?.1, &rollout.options),
             stall_deadline_ms: rollout.options.deadline_ms.max(MIN_STALL_TIME_MS),
             must_keep_running: false,
             downloaded_bytes: downloads.fold(0, |sum: u64, download| sum.wrapping_add(download.bytes)),
@@ -78,7 +78,7 @@ impl WaveResult {
         }
         if !was_failing || self.failures == 0 {
             self.reason = Some(format!("task {} on '{}' {reason}", task.id, state.nodes().node_name(task.node)));
-            self.failed_task = state.has_deployments().then(|| task.id.clone());
+            self.failed_task = state.nodes().has_deployments().then(|| task.id.clone());
         }
     }
 }
@@ -93,10 +93,10 @@ pub(crate) struct Evaluator<'a> {
 impl Evaluator<'_> {
     /// Returns the results of the waves that have ended.
     pub(crate) fn evaluate(&mut self, state: &Flows) -> Vec<WaveResult> {
-        let waves = state.instances().filter_map(|it| self.evaluate_wave(state, it, it.running_rollout()?));
+        let waves = state.instances.iter().filter_map(|it| self.evaluate_wave(state, it, it.running_rollout()?));
         let mut results: Vec<_> = waves.collect();
         let waves =
-            state.instances().filter_map(|it| self.evaluate_secret_wave(state, it, it.running_secret_rollout()?));
+            state.instances.iter().filter_map(|it| self.evaluate_secret_wave(state, it, it.running_secret_rollout()?));
         results.extend(waves);
         results
     }
@@ -107,12 +107,12 @@ impl Evaluator<'_> {
         if state.rollout_wait_reason(instance, rollout).is_some() {
             return None;
         }
-        let must_keep_running = state.must_keep_running(instance, rollout);
+        let must_keep_running = state.legacy().must_keep_running(instance, rollout);
         let criteria = Criteria { must_keep_running, ..Criteria::new(state, instance, rollout, rollout.to)? };
         let mut result = WaveResult::for_wave(instance, rollout);
         let mut is_undecided = false;
         let mut lost_worker = None;
-        for task in state.tasks_of_instance(&instance.name) {
+        for task in state.tasks.of_instance(&instance.name) {
             let Some(node) = state.nodes().node(task.node) else { continue };
             let was_failing = task.is_already_failing();
             // A staged task delays no wave, but its failure is known long before its window opens.
@@ -148,8 +148,8 @@ impl Evaluator<'_> {
             return Some(result);
         }
         let is_empty = result == WaveResult::for_wave(instance, rollout)
-            && !state.tasks_of_instance(&instance.name).any(|task| rollout.is_in_wave(task));
-        let must_wait = is_undecided || (is_empty && state.is_rollout_idle(instance, rollout));
+            && !state.tasks.of_instance(&instance.name).any(|task| rollout.is_in_wave(task));
+        let must_wait = is_undecided || (is_empty && state.legacy().is_rollout_idle(instance, rollout));
         (!must_wait).then_some(result)
     }
 
@@ -167,7 +167,7 @@ impl Evaluator<'_> {
         let criteria = Criteria::new(state, instance, rollout, instance.version)?;
         let mut result = WaveResult::for_wave(instance, rollout);
         let mut is_undecided = false;
-        for task in state.tasks_of_instance(&instance.name) {
+        for task in state.tasks.of_instance(&instance.name) {
             let (Some(update), Some(node)) = (task.secret_update_in_wave(rollout), state.nodes().node(task.node))
             else {
                 continue;
@@ -300,7 +300,7 @@ impl Evaluator<'_> {
             reason = Some(UNEXPECTED_EXIT_REASON.to_owned());
         }
         if let Some(reason) = reason {
-            let cause = state.worker_too_old_reason(task).or_else(|| state.resolver().secret_error(task));
+            let cause = state.task_views().worker_too_old_reason(task).or_else(|| state.resolver().secret_error(task));
             let detail = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
             Judgement::Failed(format!("{reason}{detail}"))
         } else if node.is_disconnected() && !task.is_done() {

@@ -1,6 +1,7 @@
 //! Chooses the tasks of a rollout's next wave. Nothing here changes the state.
 
 use crate::flows::Flows;
+use crate::flows::legacy::LegacyRules;
 use crate::flows::numbered_specs::Specification;
 use crate::flows::record::Instance;
 use crate::flows::rollout::{CanaryPhase, Rollout, TargetPlacement};
@@ -38,31 +39,32 @@ impl Wave {
     }
 }
 
-impl Flows {
+impl LegacyRules<'_> {
     /// Chooses the next wave. Unhealthy tasks are replaced first. Healthy tasks are removed last, after the target has
     /// been tried wherever possible.
-    pub(super) fn next_wave(&self, instance: &Instance, rollout: &Rollout) -> Wave {
+    pub(super) fn next_wave(self, instance: &Instance, rollout: &Rollout) -> Wave {
         let to = rollout.spec();
         let is_testing = rollout.canary_phase == Some(CanaryPhase::Testing);
         let mut wave = Wave::default();
         if rollout.limit.is_some()
             && !is_testing
-            && let Some(placement) = TargetPlacement::for_spec(self, instance, to)
+            && let Some(placement) = TargetPlacement::for_spec(self.flows, instance, to)
         {
-            wave.added = self.moves().workers_to_add(instance, &placement);
-            wave.removed = self.moves().workers_to_remove(instance, to, &placement);
+            wave.added = self.flows.moves().workers_to_add(instance, &placement);
+            wave.removed = self.flows.moves().workers_to_remove(instance, to, &placement);
         }
         let target = instance.specification(to);
-        let review = Review::new(self, instance, rollout, &target);
+        let review = Review::new(self.flows, instance, rollout, &target);
         let leaving = BTreeSet::from_iter(wave.removed.iter().copied());
         let mut to_replace = Vec::new();
-        for (task, node) in self.placed_tasks(instance).filter(|(_, node)| !leaving.contains(&node.id)) {
+        for (task, node) in self.flows.placed_tasks(instance).filter(|(_, node)| !leaving.contains(&node.id)) {
             if review.must_unstage(task) {
                 wave.unstaged.push(node.id);
             } else if !review.needs_change(task) {
                 // Before the promotion, only earlier canaries follow, and only if the target leaves them in place.
-                let is_kept =
-                    || TargetPlacement::for_spec(self, instance, to).is_some_and(|placement| placement.matches(node));
+                let is_kept = || {
+                    TargetPlacement::for_spec(self.flows, instance, to).is_some_and(|placement| placement.matches(node))
+                };
                 if task.spec() != to && (!is_testing || (task.spec() != instance.spec() && is_kept())) {
                     wave.unchanged.push(node.id);
                 }
@@ -85,7 +87,8 @@ impl Flows {
         }
         to_replace.sort_by_key(|(task, node)| (review.is_healthy(task), task.spec() == instance.spec(), node.short_id));
         wave.replaced = to_replace.into_iter().map(|(_, node)| node.id).collect();
-        let mut remaining = rollout.options.batch.size_for(self.placed_tasks(instance).count() + wave.added.len());
+        let mut remaining =
+            rollout.options.batch.size_for(self.flows.placed_tasks(instance).count() + wave.added.len());
         for part in [&mut wave.replaced, &mut wave.added, &mut wave.removed] {
             part.truncate(remaining);
             remaining -= part.len();
@@ -95,7 +98,7 @@ impl Flows {
 
     /// Whether a task that needs a wave already runs the target's workload, so that its worker would restart nothing.
     /// That includes a version which changes no watched file of one that this series of rollouts has not proved.
-    pub(super) fn must_force_restart(&self, instance: &Instance, rollout: &Rollout, task: &Task) -> bool {
+    pub(super) fn must_force_restart(self, instance: &Instance, rollout: &Rollout, task: &Task) -> bool {
         let to = rollout.spec();
         let needs_verifying = || {
             task.spec() != instance.spec()
@@ -105,12 +108,12 @@ impl Flows {
                     || task.status.as_ref().is_some_and(|it| it.restarts > 0 || it.state == TaskState::Starting))
         };
         task.runs_desired_spec()
-            && (!self.needs_restart(instance, task, &instance.specification(to))
-                || (needs_verifying() && !self.process_differs(instance, task.spec(), to)))
+            && (!self.flows.needs_restart(instance, task, &instance.specification(to))
+                || (needs_verifying() && !self.flows.specs().process_differs(instance, task.spec(), to)))
     }
 
     /// Whether ending the current wave would change nothing, because the rollout waits for a window or a canary.
-    pub(crate) fn is_rollout_idle(&self, instance: &Instance, rollout: &Rollout) -> bool {
+    pub(crate) fn is_rollout_idle(self, instance: &Instance, rollout: &Rollout) -> bool {
         if !instance.uses_window(rollout) && rollout.canary_phase != Some(CanaryPhase::Testing) {
             return false;
         }
@@ -119,7 +122,7 @@ impl Flows {
     }
 
     /// Whether every connected worker has prepared the running rollout's target, and none is switching to it.
-    pub(crate) fn legacy_waits_for_window(&self, instance: &Instance) -> bool {
+    pub(crate) fn legacy_waits_for_window(self, instance: &Instance) -> bool {
         let Some(rollout) = instance.running_rollout().filter(|rollout| instance.uses_window(rollout)) else {
             return false;
         };
@@ -131,7 +134,7 @@ impl Flows {
             is_preparing || is_outdated || rollout.is_in_wave(task)
         };
         self.is_rollout_idle(instance, rollout)
-            && self.placed_tasks(instance).all(|(task, node)| node.is_disconnected() || !is_busy(task))
+            && self.flows.placed_tasks(instance).all(|(task, node)| node.is_disconnected() || !is_busy(task))
     }
 }
 
@@ -147,7 +150,7 @@ struct Review<'a> {
 
 impl<'a> Review<'a> {
     fn new(flows: &'a Flows, instance: &'a Instance, rollout: &'a Rollout, target: &'a Specification) -> Self {
-        let may_complete = !(rollout.long_running && flows.must_keep_running(instance, rollout));
+        let may_complete = !(rollout.long_running && flows.legacy().must_keep_running(instance, rollout));
         Self { flows, instance, rollout, target, may_complete }
     }
 
@@ -167,7 +170,7 @@ impl<'a> Review<'a> {
                 .instance
                 .specs
                 .get(&running)
-                .is_some_and(|running| !self.flows.work_differs(self.instance, running, self.target))
+                .is_some_and(|running| !self.flows.specs().work_differs(self.instance, running, self.target))
     }
 
     /// Whether the task has yet to be part of a wave.
@@ -210,9 +213,9 @@ impl<'a> Review<'a> {
         self.instance.uses_window(self.rollout)
             && self.rollout.spec() > task.running_spec()
             && !task.leased
-            && self.flows.can_stage(task.node)
+            && self.flows.nodes().can_stage(task.node)
             && !is_due
-            && !self.flows.must_force_restart(self.instance, self.rollout, task)
+            && !self.flows.legacy().must_force_restart(self.instance, self.rollout, task)
     }
 }
 

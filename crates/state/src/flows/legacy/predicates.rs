@@ -1,7 +1,7 @@
 //! Infers a task's place in a rollout, and whether it is failing, from its counters and its last report.
 
 use super::WaveResult;
-use crate::flows::Flows;
+use crate::flows::legacy::LegacyRules;
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::rollout::{CanaryPhase, Rollout, RolloutState};
 use crate::flows::tasks::Task;
@@ -106,31 +106,36 @@ impl Task {
     }
 }
 
-impl Flows {
+impl LegacyRules<'_> {
     /// Whether an immediate exit with code 0 counts as a failure in this rollout. `restart.policy = "never"` declares a
     /// job, for which it does not.
-    pub(super) fn must_keep_running(&self, instance: &Instance, rollout: &Rollout) -> bool {
+    pub(super) fn must_keep_running(self, instance: &Instance, rollout: &Rollout) -> bool {
         let is_rollback = rollout.is_rollback || rollout.spec() == instance.spec();
-        let is_job =
-            self.flow_of(instance, rollout.to).is_some_and(|(_, flow)| flow.settings.restart == RestartPolicy::Never);
+        let is_job = self
+            .flows
+            .apps
+            .flow_of(instance, rollout.to)
+            .is_some_and(|(_, flow)| flow.settings.restart == RestartPolicy::Never);
         // Below that feature level the rollout does not record this, so it is inferred from the tasks not yet upgraded.
         !is_rollback
             && !is_job
-            && (rollout.long_running || (self.level() < DURABLE_WORKERS && self.is_long_running(instance)))
+            && (rollout.long_running || (self.flows.level() < DURABLE_WORKERS && self.is_long_running(instance)))
     }
 
     /// The value of [`Rollout::long_running`] for a new rollout. It is inherited from an unfinished rollout, which may
     /// already have replaced all running tasks.
-    pub(in crate::flows) fn replaces_long_running_tasks(&self, instance: &Instance) -> bool {
-        self.level() >= DURABLE_WORKERS
-            && self.has_legacy_rollouts()
+    pub(in crate::flows) fn replaces_long_running_tasks(self, instance: &Instance) -> bool {
+        self.flows.level() >= DURABLE_WORKERS
+            && self.flows.nodes().has_legacy_rollouts()
             && (instance.unfinished_rollout().is_some_and(|last| last.long_running) || self.is_long_running(instance))
     }
 
     /// Whether some task with the instance's current specification is running, and none has completed.
-    fn is_long_running(&self, instance: &Instance) -> bool {
+    fn is_long_running(self, instance: &Instance) -> bool {
         let states = || {
-            self.tasks_of_instance(&instance.name)
+            self.flows
+                .tasks
+                .of_instance(&instance.name)
                 .filter(|task| task.assigned && task.spec() == instance.spec())
                 .map(Task::state)
         };

@@ -1,26 +1,28 @@
 //! The waves of a secret rollout at feature level 9.
 
 use super::WaveResult;
-use crate::flows::Flows;
-use crate::flows::record::Instance;
+use crate::flows::legacy::{LegacyCommands, LegacyRules};
+use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::rollout::RolloutState;
 use crate::flows::tasks::Task;
+use crate::nodes::record::Node;
 use crate::outcome::ApplyContext;
 
-impl Flows {
+impl LegacyCommands<'_> {
     /// Records the result of a secret wave, then starts the next wave, or completes or fails the rollout.
     pub(crate) fn end_secret_wave(&mut self, ctx: ApplyContext, mut instance: Instance, result: &WaveResult) {
         let Some(mut current) = instance.secret_rollout.clone() else { return };
         let erases = current.kind.erases();
-        current.rollout.record_result(result, self.next_revision(ctx));
-        let must_wait = self.secret_wait_reason(&instance, &current).is_some();
+        current.rollout.record_result(result, self.flows.next_revision(ctx));
+        let must_wait = self.flows.secret_wait_reason(&instance, &current).is_some();
         let rollout = &mut current.rollout;
         let waiting = self
+            .flows
             .placed_tasks(&instance)
-            .filter(|(task, node)| !node.is_disconnected() && self.resolver().awaits_secrets(task));
+            .filter(|(task, node)| !node.is_disconnected() && self.flows.resolver().awaits_secrets(task));
         let mut wave: Vec<_> = waiting.collect();
         wave.sort_by_key(|(task, node)| (!task.is_down(), node.short_id));
-        wave.truncate(rollout.options.batch.size_for(self.placed_tasks(&instance).count()));
+        wave.truncate(rollout.options.batch.size_for(self.flows.placed_tasks(&instance).count()));
         let wave: Vec<Task> = wave.into_iter().map(|(task, _)| task.clone()).collect();
         let has_failed = rollout.failures > rollout.options.max_failures
             || (wave.is_empty() && rollout.succeeded == 0 && rollout.failures > 0);
@@ -32,17 +34,33 @@ impl Flows {
             rollout.wave += 1;
             for mut task in wave {
                 let earlier = task.deployment.as_ref().and_then(|record| record.secret_update);
-                self.release_secrets(&mut task, rollout.wave_revision);
+                self.flows.release_secrets(&mut task, rollout.wave_revision);
                 // A failure that this series of rollouts has caused does not count as an earlier one.
                 if let Some(earlier) = earlier.filter(|earlier| earlier.revision >= rollout.first_revision)
                     && let Some(update) = task.deployment.as_mut().and_then(|record| record.secret_update.as_mut())
                 {
                     update.was_failing = earlier.was_failing;
                 }
-                self.insert_task(task);
+                self.flows.tasks.insert(task);
             }
         }
         instance.secret_rollout = Some(current);
-        self.modify_instance(&instance.name.clone(), |stored| *stored = instance);
+        self.flows.instances.modify(&instance.name.clone(), |stored| *stored = instance);
+    }
+}
+
+impl LegacyRules<'_> {
+    /// Whether a task that has missed a secret rollout must get its values now.
+    pub(crate) fn must_catch_up_secrets(self, instance: &Instance, task: &Task, node: &Node) -> bool {
+        let is_left_to_rollout = instance.secret_rollout.as_ref().is_some_and(|last| match last.rollout.state {
+            RolloutState::Running => true,
+            // A later put that has failed must not leave an erased value in use.
+            RolloutState::Failed => !self.flows.resolver().has_erased_secret(task) && !last.kind.erases(),
+            RolloutState::Complete => false,
+        });
+        !is_left_to_rollout
+            && !node.is_disconnected()
+            && instance.desired_state == DesiredInstanceState::Running
+            && self.flows.resolver().awaits_secrets(task)
     }
 }

@@ -2,8 +2,8 @@
 
 use super::WaveResult;
 use super::next_wave::Wave;
-use crate::flows::Flows;
 use crate::flows::deployments::{CatchUp, DeploymentRecord, Terms};
+use crate::flows::legacy::{LegacyCommands, LegacyRules};
 use crate::flows::options::Distribution;
 use crate::flows::record::Instance;
 use crate::flows::rollout::{CanaryPhase, Rollout, RolloutState};
@@ -26,11 +26,11 @@ enum Switch {
     InLaterWave,
 }
 
-impl Flows {
+impl LegacyCommands<'_> {
     /// Records the result of a rollout wave, then starts the next wave, or completes or fails the rollout.
     pub(crate) fn end_wave(&mut self, ctx: ApplyContext, result: &WaveResult) -> Outcome {
         let name = &result.instance;
-        let mut instance = self.find_instance(name)?.clone();
+        let mut instance = self.flows.instances.find(name)?.clone();
         let is_evaluated = |rollout: &&Rollout| rollout.wave_revision == result.wave_revision;
         if instance.running_secret_rollout().map(|secrets| &secrets.rollout).filter(is_evaluated).is_some() {
             self.end_secret_wave(ctx, instance, result);
@@ -40,20 +40,20 @@ impl Flows {
             return Err(Failure::new(Code::Conflict, format!("this rollout wave of '{name}' has already finished")));
         };
         self.record_missed_wave(name, &rollout);
-        rollout.record_result(result, self.next_revision(ctx));
+        rollout.record_result(result, self.flows.next_revision(ctx));
         for node in &result.failed_staged {
-            self.modify_task(name, *node, |task| {
+            self.flows.tasks.modify(name, *node, |task| {
                 if let Some(record) = &mut task.deployment {
                     record.failure_counted = true;
                 }
             });
         }
         self.advance_rollout(&instance, &mut rollout);
-        self.update_version_warning(&instance, &rollout);
+        self.flows.update_version_warning(&instance, &rollout);
         let from = instance.spec();
         let to = rollout.spec();
         if rollout.state == RolloutState::Complete {
-            self.adopt_spec(&mut instance, to);
+            self.flows.specs().make_current(&mut instance, to);
         }
         if rollout.state != RolloutState::Running || rollout.is_rollback {
             instance.started_specs.clear();
@@ -63,7 +63,7 @@ impl Flows {
         if rollout.state == RolloutState::Failed && rollout.options.auto_rollback && to != from {
             return self.roll_back(ctx, instance, rollout);
         }
-        self.modify_instance(name, |stored| *stored = instance);
+        self.flows.instances.modify(name, |stored| *stored = instance);
         Ok(Reply::Done)
     }
 
@@ -74,10 +74,11 @@ impl Flows {
             rollout.is_in_wave(task)
                 && task.is_before_switch()
                 && matches!(task.phase(), None | Some(Phase::Downloading | Phase::Preparing))
-                && self.nodes().node(task.node).is_some_and(Node::is_disconnected)
+                && self.flows.nodes().node(task.node).is_some_and(Node::is_disconnected)
         };
-        for node in self.tasks_of_instance(name).filter(has_missed_wave).map(|task| task.node).collect::<Vec<_>>() {
-            self.modify_task(name, node, |task| {
+        for node in self.flows.tasks.of_instance(name).filter(has_missed_wave).map(|task| task.node).collect::<Vec<_>>()
+        {
+            self.flows.tasks.modify(name, node, |task| {
                 if let Some(record) = &mut task.deployment {
                     record.catch_up = Some(CatchUp::default());
                 }
@@ -87,7 +88,7 @@ impl Flows {
 
     /// Fails the rollout, holds it, starts its next wave, or completes it.
     fn advance_rollout(&mut self, instance: &Instance, rollout: &mut Rollout) {
-        let wave = self.next_wave(instance, rollout);
+        let wave = self.flows.legacy().next_wave(instance, rollout);
         let is_testing = rollout.canary_phase == Some(CanaryPhase::Testing);
         let is_over = wave.len() == 0 && !wave.is_waiting;
         // Tasks that were failing before do not stop a rollout, but they cannot show that its target works either.
@@ -95,10 +96,10 @@ impl Flows {
         let all_failed = (is_over || is_testing)
             && rollout.succeeded == 0
             && has_failures
-            && (is_testing || !self.already_works(instance, rollout));
+            && (is_testing || !self.flows.legacy().already_works(instance, rollout));
         if rollout.failures > rollout.max_failures() || all_failed {
             rollout.state = RolloutState::Failed;
-        } else if self.rollout_wait_reason(instance, rollout).is_none() {
+        } else if self.flows.rollout_wait_reason(instance, rollout).is_none() {
             self.start_wave(instance, rollout, wave);
             if is_over && is_testing {
                 rollout.canary_phase = Some(CanaryPhase::AwaitingPromotion);
@@ -106,20 +107,6 @@ impl Flows {
                 rollout.state = RolloutState::Complete;
             }
         }
-    }
-
-    /// Whether an earlier rollout has left a working task on this rollout's new target, which then needed no wave.
-    fn already_works(&self, instance: &Instance, rollout: &Rollout) -> bool {
-        let target = instance.specification(rollout.spec());
-        let works = |task: &Task| {
-            task.attempt() < rollout.revision
-                && task.runs_desired_spec()
-                && task.state() == TaskState::Running
-                && !self.needs_restart(instance, task, &target)
-        };
-        self.has_deployments()
-            && self.work_differs(instance, &instance.specification(instance.spec()), &target)
-            && self.placed_tasks(instance).any(|(task, _)| works(task))
     }
 
     /// Applies a wave to the tasks.
@@ -131,10 +118,10 @@ impl Flows {
             rollout.wave += 1;
         }
         if let Some(limit) = &mut rollout.limit {
-            *limit = self.assigned_tasks(instance).count() + wave.added.len();
+            *limit = self.flows.tasks.assigned(instance).count() + wave.added.len();
         }
         for node in wave.unchanged {
-            self.modify_task(name, node, |task| task.set_spec(instance, to));
+            self.flows.tasks.modify(name, node, |task| task.set_spec(instance, to));
         }
         let switch = if instance.uses_window(rollout) { Switch::InWindow } else { Switch::Now };
         for node in wave.replaced.into_iter().chain(wave.unstaged) {
@@ -144,23 +131,23 @@ impl Flows {
             self.send_target(instance, rollout, node, Switch::InLaterWave);
         }
         for node in wave.removed {
-            self.modify_task(name, node, |task| task.assigned = false);
+            self.flows.tasks.modify(name, node, |task| task.assigned = false);
         }
         let target = instance.for_placement();
         if target.on == Distribution::All {
-            let added = wave.added.iter().filter_map(|node| self.nodes().node(*node));
+            let added = wave.added.iter().filter_map(|node| self.flows.nodes().node(*node));
             for task in added.map(|node| Task::new(&target, node, revision)).collect::<Vec<_>>() {
-                self.insert_task(task);
+                self.flows.tasks.insert(task);
             }
         }
     }
 
     /// Gives the task on `node` the rollout's target specification.
     fn send_target(&mut self, instance: &Instance, rollout: &Rollout, node: NodeId, switch: Switch) {
-        let Some(mut task) = self.task_at(&instance.name, node).cloned() else { return };
+        let Some(mut task) = self.flows.tasks.at(&instance.name, node).cloned() else { return };
         let to = rollout.spec();
         let revision = rollout.wave_revision;
-        if self.has_deployments() {
+        if self.flows.nodes().has_deployments() {
             // A failure that this series of rollouts has caused does not count as an earlier one.
             let (was_failing, previous_change_failed) = if task.attempt() >= rollout.first_revision {
                 task.deployment
@@ -169,8 +156,8 @@ impl Flows {
             } else {
                 (task.is_down(), task.phase().is_some_and(Phase::is_failure))
             };
-            let is_retry = self.must_force_restart(instance, rollout, &task);
-            let record = self.deploy(instance, &mut task, (to, revision), switch);
+            let is_retry = self.flows.legacy().must_force_restart(instance, rollout, &task);
+            let record = self.flows.legacy().deploy(instance, &mut task, (to, revision), switch);
             record.was_failing = was_failing;
             record.previous_change_failed = previous_change_failed;
             // The worker may switch alone while it is offline.
@@ -182,14 +169,14 @@ impl Flows {
             task.set_spec(instance, to);
             task.restart(revision);
         }
-        self.insert_task(task);
+        self.flows.tasks.insert(task);
     }
 
     /// Decides about the tasks that have not switched yet. Those that have the instance's specification no longer wait
     /// for a wave once the rollout is complete. Those that have an abandoned or failed one must not switch to it.
     fn settle_pending_changes(&mut self, instance: &Instance, rollout: &Rollout) {
         let is_target = |task: &Task| task.spec() == rollout.spec() && rollout.state == RolloutState::Running;
-        let tasks = self.tasks_of_instance(&instance.name);
+        let tasks = self.flows.tasks.of_instance(&instance.name);
         let pending =
             tasks.filter(|task| task.should_run() && (task.is_before_switch() || task.is_staged()) && !is_target(task));
         for mut task in pending.cloned().collect::<Vec<_>>() {
@@ -204,32 +191,53 @@ impl Flows {
             } else if !is_current
                 && task.attempt() >= rollout.first_revision
                 && wave_wait != Some(WaveWait::Always)
-                && self.can_stage(task.node)
+                && self.flows.nodes().can_stage(task.node)
             {
                 task.amend_deployment(rollout.wave_revision, |record| record.wave_wait = WaveWait::Always);
             } else {
                 continue;
             }
-            self.insert_task(task);
+            self.flows.tasks.insert(task);
         }
+    }
+}
+
+impl LegacyRules<'_> {
+    /// Whether an earlier rollout has left a working task on this rollout's new target, which then needed no wave.
+    fn already_works(self, instance: &Instance, rollout: &Rollout) -> bool {
+        let target = instance.specification(rollout.spec());
+        let works = |task: &Task| {
+            task.attempt() < rollout.revision
+                && task.runs_desired_spec()
+                && task.state() == TaskState::Running
+                && !self.flows.needs_restart(instance, task, &target)
+        };
+        self.flows.nodes().has_deployments()
+            && self.flows.specs().work_differs(instance, &instance.specification(instance.spec()), &target)
+            && self.flows.placed_tasks(instance).any(|(task, _)| works(task))
     }
 
     /// Gives a task the specification `to` under a new revision. Returns its record, for the caller to complete.
-    fn deploy<'a>(
-        &self,
+    fn deploy<'b>(
+        self,
         instance: &Instance,
-        task: &'a mut Task,
+        task: &'b mut Task,
         (to, revision): (u32, u64),
         switch: Switch,
-    ) -> &'a mut DeploymentRecord {
+    ) -> &'b mut DeploymentRecord {
         // A rollback needs the trial too: its target may never have worked on this worker.
-        let trial = if instance.specification(to).auto_rollback { self.trial(instance, task, to) } else { None };
+        let trial = if instance.specification(to).auto_rollback {
+            self.flows.new_tasks().trial(instance, task, to)
+        } else {
+            None
+        };
         let wave_wait = match switch {
             Switch::Now | Switch::InWindow => WaveWait::Never,
             Switch::InLaterWave if trial.is_some() => WaveWait::WhileConnected,
             Switch::InLaterWave => WaveWait::Always,
         };
-        let uses_window = self.is_autonomous(task) && to > task.running_spec() && switch != Switch::Now;
+        let uses_window =
+            self.flows.new_tasks().is_autonomous(task) && to > task.running_spec() && switch != Switch::Now;
         let follows_local_rollback = task.phase() == Some(Phase::RolledBack);
         let record = task.deploy(instance, to, Terms { wave_wait, uses_window, trial }, revision);
         record.was_failing = false;
@@ -240,11 +248,11 @@ impl Flows {
     }
 
     /// Brings a task that has missed a rollout to its instance's specification.
-    pub(crate) fn catch_up(&self, instance: &Instance, task: &mut Task, revision: u64) {
+    pub(crate) fn catch_up(self, instance: &Instance, task: &mut Task, revision: u64) {
         let to = instance.spec();
         let target = instance.specification(to);
-        let needs_restart = self.needs_restart(instance, task, &target);
-        if self.has_deployments() && (needs_restart || task.is_staged()) {
+        let needs_restart = self.flows.needs_restart(instance, task, &target);
+        if self.flows.nodes().has_deployments() && (needs_restart || task.is_staged()) {
             let switch = if target.ignores_window { Switch::Now } else { Switch::InWindow };
             self.deploy(instance, task, (to, revision), switch).catch_up = Some(CatchUp::default());
             return;

@@ -8,12 +8,10 @@
 
 use crate::flows::Flows;
 use crate::flows::groups::Group;
-use crate::flows::options::{Distribution, WhenLost};
-use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
-use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::task::{NodeState, TaskStatus};
+use longshore_wire::task::TaskStatus;
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::collections::BTreeSet;
 
@@ -38,75 +36,30 @@ impl Group<'_> {
 }
 
 impl Flows {
-    /// Continues the adoption of a stopped instance of the same name, because the stop did not reach workers that a
-    /// restored snapshot does not know.
-    pub(crate) fn inherit_adoption(&self, instance: &mut Instance) {
-        let is_unleased = instance.on != Distribution::All && instance.when_lost == WhenLost::Wait;
-        if is_unleased && let Some(stopped) = self.instance(&instance.name) {
-            instance.adopt_after = stopped.adopt_after;
-            if stopped.per == instance.per {
-                instance.adopted_groups.clone_from(&stopped.adopted_groups);
-            }
-        }
-    }
-
-    /// Whether a known group of the instance waits for reports after a restore.
-    pub(crate) fn awaits_adoption(&self, instance: &Instance) -> bool {
-        let is_waiting = |group: &Group| {
-            let exists = !group.workers.is_empty() || !group.tasks.is_empty();
-            exists && group.value.is_some() && instance.is_adopting(group.value)
-        };
-        instance.adopt_after.is_some()
-            && (instance.per.is_none() || self.groups_with_workers(instance).iter().any(is_waiting))
-    }
-
     /// Whether committing this report would adopt a task (accept it as already running after a restore) or locate its
     /// data. Until the report is committed, the worker must get no commands, because they would stop that task.
     pub fn would_adopt(&self, worker: NodeId, reported: &[TaskStatus]) -> bool {
         reported.iter().any(|status| {
-            self.adopting_instance(worker, status).is_some()
-                || self.is_later_run(worker, status)
-                || self.has_unrecorded_secrets(worker, status)
+            self.restored_tasks().adopting_instance(worker, status).is_some()
+                || self.restored_tasks().is_later_run(worker, status)
+                || self.resolver().has_unrecorded_secrets(worker, status)
         })
-    }
-
-    /// The instance that would adopt this reported task, that is, accept it as already running after a restore.
-    pub(crate) fn adopting_instance(&self, worker: NodeId, status: &TaskStatus) -> Option<&Instance> {
-        let instance = self
-            .instance(instance_of(&status.task))
-            .filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)?;
-        // An older assignment that has no record was removed before the snapshot.
-        let is_newer = status.revision > instance.adopt_after? && status.revision <= self.nodes().last_revision;
-        let is_adoptable = match self.task_at(&instance.name, worker) {
-            Some(task) => task.unconfirmed && task.should_run() && (is_newer || task.may_run(status.revision)),
-            None => {
-                is_newer && self.nodes().node(worker).is_some_and(|node| instance.is_adopting(instance.group_of(node)))
-            }
-        };
-        (is_adoptable && self.may_have_run(worker, &instance.name)).then_some(instance)
-    }
-
-    /// Whether to believe a worker that it ran an instance before a restore. In strict mode it needs a task or a matching
-    /// selector, or it could obtain any flow and its secrets by reporting it.
-    pub(super) fn may_have_run(&self, worker: NodeId, name: &str) -> bool {
-        let (Some(instance), Some(node)) = (self.instance(name), self.nodes().node(worker)) else { return true };
-        let matches = |text: &str| Selector::parse_for_flow(text).is_ok_and(|it| it.matches(node, NodeState::Ready));
-        !self.nodes().is_strict() || self.task_at(name, worker).is_some() || matches(&instance.selector)
     }
 
     /// After a restore, records the reported exclusive tasks without a lease as confirmed on this worker.
     pub(crate) fn adopt_tasks(&mut self, worker: NodeId, reported: &[TaskStatus]) {
         for status in reported {
-            let (Some(instance), Some(node)) = (self.adopting_instance(worker, status), self.nodes().node(worker))
+            let (Some(instance), Some(node)) =
+                (self.restored_tasks().adopting_instance(worker, status), self.nodes().node(worker))
             else {
                 continue;
             };
             let name = instance.name.clone();
             let new_revision = self.nodes().last_revision + 1;
-            let unclaimed = self.unclaimed_partitions(instance);
+            let unclaimed = self.tasks.unclaimed_partitions(instance);
             let partitions: BTreeSet<u32> =
                 status.partitions.iter().copied().filter(|number| unclaimed.contains(number)).collect();
-            let existing = self.task_at(&name, worker);
+            let existing = self.tasks.at(&name, worker);
             let is_unchanged = existing.is_some_and(|task| {
                 task.id == status.task
                     && (status.revision, status.update) <= (task.revision, task.update)
@@ -118,7 +71,7 @@ impl Flows {
                 adopt_status(&mut task, status, &partitions, new_revision);
             }
             self.nodes_mut().last_revision = new_revision;
-            self.insert_task(Task { unconfirmed: false, ..task });
+            self.tasks.insert(Task { unconfirmed: false, ..task });
             self.end_adoption_if_complete(&name);
         }
     }
@@ -126,17 +79,17 @@ impl Flows {
     /// Stops waiting for workers to report an instance's tasks after a restore, because the operator asserts that the
     /// missing tasks are not running anywhere. They start on their workers from the snapshot, where their data is.
     pub(crate) fn release_instance(&mut self, ctx: ApplyContext, name: &str) -> Outcome {
-        if self.active_instance(name)?.adopt_after.is_none() {
+        if self.instances.find_active(name)?.adopt_after.is_none() {
             let message = format!(
                 "cannot release the instance '{name}': it is not waiting after a restore; see `longshore flow show {name}`"
             );
             return Err(Failure::new(Code::Conflict, message));
         }
         let new_revision = self.next_revision(ctx);
-        for node in self.unconfirmed_workers(name) {
+        for node in self.tasks.unconfirmed_workers(name) {
             self.confirm_task(name, node, new_revision);
         }
-        self.modify_instance(name, |instance| {
+        self.instances.modify(name, |instance| {
             instance.adopt_after = None;
             instance.adopted_groups.clear();
         });
@@ -146,8 +99,10 @@ impl Flows {
     /// Starts a task that no worker has reported since a restore. It gets new fencing numbers, and loses the partitions
     /// that other workers have reported.
     pub(crate) fn confirm_task(&mut self, name: &str, node: NodeId, new_revision: u64) {
-        let Some(unclaimed) = self.instance(name).map(|instance| self.unclaimed_partitions(instance)) else { return };
-        self.modify_task(name, node, |task| {
+        let Some(unclaimed) = self.instances.get(name).map(|instance| self.tasks.unclaimed_partitions(instance)) else {
+            return;
+        };
+        self.tasks.modify(name, node, |task| {
             if std::mem::take(&mut task.unconfirmed) && task.should_run() {
                 task.partitions.retain(|number, _| unclaimed.contains(number));
                 task.restart_and_fence(new_revision);
@@ -159,55 +114,26 @@ impl Flows {
     /// Stops waiting for reports after a restore and removes the unreported tasks, once the reported tasks cover all of
     /// the instance's work.
     pub(super) fn end_adoption_if_complete(&mut self, name: &str) {
-        let Some(instance) = self.instance(name) else { return };
+        let Some(instance) = self.instances.get(name) else { return };
         let mut superseded = Vec::new();
         if instance.per.is_some() {
             let mut adopted = Vec::new();
-            for group in self.groups(instance).iter() {
+            for group in self.grouping().groups(instance).iter() {
                 if instance.is_adopting(group.value) && group.unclaimed_count() == 0 {
                     adopted.extend(group.value.map(str::to_owned));
                     superseded.extend(group.tasks.iter().filter(|task| task.unconfirmed).map(|task| task.node));
                 }
             }
-            self.modify_instance(name, |instance| instance.adopted_groups.extend(adopted));
-        } else if self.unclaimed_count(instance) == 0 {
-            superseded = self.unconfirmed_workers(name);
-            self.modify_instance(name, |instance| instance.adopt_after = None);
+            self.instances.modify(name, |instance| instance.adopted_groups.extend(adopted));
+        } else if self.tasks.unclaimed_count(instance) == 0 {
+            superseded = self.tasks.unconfirmed_workers(name);
+            self.instances.modify(name, |instance| instance.adopt_after = None);
         }
         for node in superseded {
             self.remove_task(name, node);
             // The task was adopted on another worker, so an operator must have released this pin.
-            self.unpin(name, node);
+            self.locations.unpin(name, node);
         }
-    }
-
-    /// How many of an instance's tasks, or partitions, no worker has reported as its own since a restore.
-    pub(crate) fn unclaimed_count(&self, instance: &Instance) -> usize {
-        if matches!(instance.on, Distribution::Partitions(_)) {
-            return self.unclaimed_partitions(instance).len();
-        }
-        instance
-            .on
-            .task_count()
-            .unwrap_or(0)
-            .saturating_sub(instance.completed + self.confirmed_tasks(instance).count())
-    }
-
-    /// The partitions that are neither completed nor held by a task confirmed since the restore.
-    fn unclaimed_partitions(&self, instance: &Instance) -> BTreeSet<u32> {
-        let Distribution::Partitions(count) = instance.on else { return BTreeSet::new() };
-        let held: BTreeSet<u32> = self.confirmed_tasks(instance).flat_map(Task::held_partitions).collect();
-        (0..count).filter(|number| !held.contains(number) && !instance.completed_partitions.contains(number)).collect()
-    }
-
-    /// The instance's assigned tasks, except those that are still unconfirmed after a restore.
-    fn confirmed_tasks(&self, instance: &Instance) -> impl Iterator<Item = &Task> {
-        self.tasks_of_instance(&instance.name).filter(|task| task.assigned && !task.unconfirmed)
-    }
-
-    /// The workers that have not reported their task of this instance since a restore.
-    fn unconfirmed_workers(&self, instance: &str) -> Vec<NodeId> {
-        self.tasks_of_instance(instance).filter(|task| task.unconfirmed).map(|task| task.node).collect()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Checks and stores the steps of a plan. Nothing here decides which task changes, or when.
 
-use super::{CanaryPhase, Purpose, Rollout, RolloutPlan, RolloutState, Step, TaskStep, Track, Turn, TurnResult};
+use super::{CanaryPhase, Purpose, Rollout, RolloutState, Step, TaskStep, Track, Turn, TurnResult};
 use crate::flows::Flows;
 use crate::flows::deployments::CatchUp;
 use crate::flows::options::{Canary, Distribution, UpgradeOptions};
@@ -8,25 +8,19 @@ use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
 use longshore_wire::{Code, Failure, NodeId, ShortId};
-use std::sync::Arc;
 
 impl Flows {
-    /// Whether a plan's instance is as the plan has seen it.
-    pub(crate) fn is_plan_current(&self, plan: &RolloutPlan) -> bool {
-        self.instance(&plan.instance).is_some_and(|it| it.revision.max(it.plan_revision) <= plan.based_on)
-    }
-
     /// Makes the plans stale that were made for an instance until now.
     pub(crate) fn outdate_plans(&mut self, ctx: ApplyContext, name: &str) {
-        if !self.has_legacy_rollouts() {
+        if !self.nodes().has_legacy_rollouts() {
             let revision = self.next_revision(ctx);
-            self.modify_instance(name, |instance| instance.plan_revision = revision);
+            self.instances.modify(name, |instance| instance.plan_revision = revision);
         }
     }
 
     /// Applies one step. After an error, the caller must discard the state.
     pub(crate) fn apply_step(&mut self, ctx: ApplyContext, name: &str, step: &Step) -> Result<(), Failure> {
-        let mut instance = self.active_instance(name)?.clone();
+        let mut instance = self.instances.find_active(name)?.clone();
         let revision = self.next_revision(ctx);
         match step {
             Step::Configure(managed_by, defaults, window) => {
@@ -89,7 +83,7 @@ impl Flows {
             Step::Fail(track) => self.end(&mut instance, *track, RolloutState::Failed, revision)?,
             Step::Complete(track) => self.end(&mut instance, *track, RolloutState::Complete, revision)?,
         }
-        self.instances.insert(name.to_owned(), Arc::new(instance));
+        self.instances.insert(instance);
         Ok(())
     }
 
@@ -103,11 +97,11 @@ impl Flows {
         self.check_runnable(&instance, to)?;
         let mut rollout = self.new_rollout(ctx, &instance, to, UpgradeOptions::default());
         rollout.is_retry = purpose == Purpose::Retry;
-        self.inherit_legacy_rollback(&instance, &mut rollout);
-        if let Some(first_revision) = self.open_series(&instance, to) {
+        self.legacy().inherit_legacy_rollback(&instance, &mut rollout);
+        if let Some(first_revision) = self.catch_ups().open_series(&instance, to) {
             rollout.first_revision = first_revision;
         }
-        instance.previous_rollout = self.missed_rollout(&instance, Track::Spec).cloned().map(Box::new);
+        instance.previous_rollout = self.catch_ups().missed_rollout(&instance, Track::Spec).cloned().map(Box::new);
         rollout.is_rollback = matches!(purpose, Purpose::Rollback | Purpose::AutoRollback);
         rollout.canary_phase = canary.is_some().then_some(CanaryPhase::Testing);
         rollout.canary = canary;
@@ -115,7 +109,7 @@ impl Flows {
             rollout.undoes = instance.rollout.clone().map(|failed| Box::new(Rollout { undoes: None, ..failed }));
         }
         if to <= instance.spec() {
-            self.forget_started_specs(&mut instance, to);
+            self.new_tasks().forget_started_specs(&mut instance, to);
         }
         self.store_rollout(instance, rollout);
         Ok(())
@@ -135,9 +129,9 @@ impl Flows {
             let rollout = rollout.clone();
             self.update_version_warning(instance, &rollout);
             if state == RolloutState::Complete {
-                self.adopt_spec(instance, rollout.spec());
-                self.forget_started_specs(instance, rollout.spec());
-                self.expire_stopped_tasks(instance);
+                self.specs().make_current(instance, rollout.spec());
+                self.new_tasks().forget_started_specs(instance, rollout.spec());
+                self.new_tasks().expire_stopped_tasks(instance);
             }
             instance.previous_rollout.take_if(|_| rollout.has_catch_up());
         }
@@ -149,11 +143,11 @@ impl Flows {
         let target = instance.for_placement();
         for worker in workers {
             let node = self.nodes().node(*worker).ok_or_else(misfit)?;
-            ensure(target.on == Distribution::All && self.task_at(&instance.name, *worker).is_none())?;
-            ensure(self.room_check(&target, self.new_task_reservation(&target)).fits(node))?;
+            ensure(target.on == Distribution::All && self.tasks.at(&instance.name, *worker).is_none())?;
+            ensure(self.capacity().room_check(&target, self.capacity().new_task_reservation(&target)).fits(node))?;
             let mut task = Task::new(&target, node, revision);
-            self.initialize_task(instance, &mut task);
-            self.insert_task(task);
+            self.new_tasks().initialize(instance, &mut task);
+            self.tasks.insert(task);
         }
         Ok(())
     }
@@ -165,7 +159,7 @@ impl Flows {
         step: TaskStep,
         revision: u64,
     ) -> Result<(), Failure> {
-        let Some(mut task) = self.task_at(&instance.name, worker).cloned() else { return Ok(()) };
+        let Some(mut task) = self.tasks.at(&instance.name, worker).cloned() else { return Ok(()) };
         match step {
             TaskStep::Remove => task.assigned = false,
             _ if !task.should_run() => return Ok(()),
@@ -206,7 +200,7 @@ impl Flows {
             }
             TaskStep::Renumber(to) => {
                 let target = instance.specs.get(&to).ok_or_else(misfit)?;
-                ensure(!self.work_differs(instance, &instance.specification(task.spec()), target))?;
+                ensure(!self.specs().work_differs(instance, &instance.specification(task.spec()), target))?;
                 task.set_spec(instance, to);
             }
             TaskStep::Deploy(to, terms) => {
@@ -221,13 +215,13 @@ impl Flows {
             TaskStep::UpdateSecrets if task.is_done() => (),
             TaskStep::UpdateSecrets => self.release_secrets(&mut task, revision),
         }
-        self.insert_task(task);
+        self.tasks.insert(task);
         Ok(())
     }
 
     /// The rollout in which tasks take their turns: the active one, or else the one with which they catch up.
     fn with_waves<'a>(&self, instance: &'a mut Instance, track: Track) -> Result<&'a mut Rollout, Failure> {
-        let rollout = instance.active_rollout(track).or_else(|| self.missed_rollout(instance, track));
+        let rollout = instance.active_rollout(track).or_else(|| self.catch_ups().missed_rollout(instance, track));
         let revision = rollout.ok_or_else(misfit)?.revision;
         if instance.rollout_of(track).is_some_and(|last| last.revision == revision) {
             instance.rollout_mut(track).ok_or_else(misfit)
@@ -244,7 +238,7 @@ impl Flows {
 
     /// Checks that a specification is stored, and that its version has not been pruned.
     pub(crate) fn check_runnable(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
-        ensure(instance.specs.get(&number).is_some_and(|spec| self.flow_of(instance, spec.version).is_some()))
+        ensure(instance.specs.get(&number).is_some_and(|spec| self.apps.flow_of(instance, spec.version).is_some()))
     }
 }
 

@@ -5,12 +5,15 @@
 
 use super::{Rollout, RolloutState, Track};
 use crate::flows::Flows;
+use crate::flows::numbered_specs::Specs;
 use crate::flows::record::Instance;
+use crate::flows::tables::Tasks;
 use crate::flows::tasks::Task;
+use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use longshore_wire::deployment::Phase;
-use longshore_wire::level::{CATCH_UP_WAVES, GATE};
+use longshore_wire::level::CATCH_UP_WAVES;
 use longshore_wire::{NodeId, ShortId};
 use std::collections::BTreeSet;
 
@@ -51,56 +54,66 @@ impl Instance {
     }
 }
 
-impl Flows {
+/// Answers which tasks are behind their instance, and in which waves they follow.
+#[derive(Clone, Copy)]
+pub struct CatchUps<'a> {
+    nodes: &'a Nodes,
+    tasks: &'a Tasks,
+    specs: Specs<'a>,
+}
+
+impl<'a> CatchUps<'a> {
     /// The rollout in whose waves tasks catch up. Without one, they all do so at once.
-    pub(crate) fn missed_rollout<'a>(&self, instance: &'a Instance, track: Track) -> Option<&'a Rollout> {
+    pub(crate) fn missed_rollout<'b>(self, instance: &'b Instance, track: Track) -> Option<&'b Rollout> {
         let earlier = instance.previous_rollout.as_deref().filter(|_| track == Track::Spec);
         let last = instance.rollout_of(track).filter(|rollout| rollout.has_catch_up());
-        last.or(earlier).filter(|_| self.level() >= CATCH_UP_WAVES)
+        last.or(earlier).filter(|_| self.nodes.level() >= CATCH_UP_WAVES)
     }
 
     /// The missed rollout, if too many of its tasks have failed. Nothing halts the replacement of an erased value.
-    pub(crate) fn halted_rollout<'a>(&self, instance: &'a Instance, track: Track) -> Option<&'a Rollout> {
+    pub(crate) fn halted_rollout<'b>(self, instance: &'b Instance, track: Track) -> Option<&'b Rollout> {
         let erases = track == Track::Secrets && instance.secret_rollout.as_ref().is_some_and(|last| last.kind.erases());
         self.missed_rollout(instance, track).filter(|it| it.failures > it.options.max_failures && !erases)
     }
 
     /// Whether tasks stay behind the instance's specification because it has failed on too many others.
-    pub fn is_catch_up_halted(&self, instance: &Instance) -> bool {
+    pub fn is_halted(self, instance: &Instance) -> bool {
         self.halted_rollout(instance, Track::Spec).is_some() && self.stragglers(instance).next().is_some()
     }
 
     /// The first revision of the series that a new rollout to `to` continues. If it brings the same work as a catch-up
     /// that is halted or has lost a worker, it must judge those tasks again before it takes others.
-    pub(super) fn open_series(&self, instance: &Instance, to: u32) -> Option<u64> {
+    pub(crate) fn open_series(self, instance: &Instance, to: u32) -> Option<u64> {
         let missed = self.missed_rollout(instance, Track::Spec).filter(|_| instance.unfinished_rollout().is_none())?;
         let is_lost = |(task, node): (&Task, &Node)| {
             node.is_disconnected()
                 && task.turn_since(Track::Spec, missed.revision).is_some_and(|turn| turn.result.is_none())
         };
-        let is_open = self.is_catch_up_halted(instance) || self.placed_tasks(instance).any(is_lost);
+        let is_open = self.is_halted(instance) || self.tasks.placed(self.nodes, instance).any(is_lost);
         let has_same_work =
-            !self.work_differs(instance, &instance.specification(instance.spec()), &instance.specification(to));
+            !self.specs.work_differs(instance, &instance.specification(instance.spec()), &instance.specification(to));
         (is_open && has_same_work).then_some(missed.first_revision)
     }
 
     /// Whether a task has other work than specification `to`, and that has not failed on it.
-    pub(crate) fn is_behind(&self, instance: &Instance, task: &Task, to: u32) -> bool {
+    pub(crate) fn is_behind(self, instance: &Instance, task: &Task, to: u32) -> bool {
         let running = task.running_spec();
         // After a restore, only the worker may know that its process has other arguments.
         let differs = (task.spec() == to && matches!(task.phase(), Some(Phase::Staged | Phase::Due)))
             || (running != to
-                && self.work_differs(instance, &instance.specification(running), &instance.specification(to)));
+                && self.specs.work_differs(instance, &instance.specification(running), &instance.specification(to)));
         task.should_run() && !task.phase().is_some_and(Phase::is_failure) && differs
     }
 
     /// The tasks that have missed the instance's specification, are not frozen, and have not been taken by a wave.
-    pub(crate) fn stragglers<'a>(&'a self, instance: &'a Instance) -> impl Iterator<Item = (&'a Task, &'a Node)> {
+    pub(crate) fn stragglers(self, instance: &'a Instance) -> impl Iterator<Item = (&'a Task, &'a Node)> {
         let freeze = instance.freeze();
-        self.placed_tasks(instance).filter(move |(task, node)| self.has_missed(instance, task) && !freeze.matches(node))
+        self.tasks
+            .placed(self.nodes, instance)
+            .filter(move |(task, node)| self.has_missed(instance, task) && !freeze.matches(node))
     }
 
-    fn has_missed(&self, instance: &Instance, task: &Task) -> bool {
+    pub(crate) fn has_missed(self, instance: &Instance, task: &Task) -> bool {
         let is_of_later_rollout = instance
             .unfinished_rollout()
             .is_some_and(|it| !it.is_retry && task.turn_since(Track::Spec, it.first_revision).is_some());
@@ -108,17 +121,47 @@ impl Flows {
         waits && self.is_behind(instance, task, instance.spec())
     }
 
-    pub(crate) fn frozen_workers(&self, instance: &Instance) -> BTreeSet<ShortId> {
+    pub(crate) fn frozen_workers(self, instance: &Instance) -> BTreeSet<ShortId> {
         let freeze = instance.freeze();
-        self.nodes().workers().filter(|node| freeze.matches(node)).map(|node| node.short_id).collect()
+        self.nodes.workers().filter(|node| freeze.matches(node)).map(|node| node.short_id).collect()
+    }
+
+    /// Whether a task stays behind the target of the running rollout, or else the instance's, because it is frozen.
+    pub fn is_frozen_behind(self, instance: &Instance, task: &Task, node: &Node) -> bool {
+        let to = instance.running_rollout().map_or(instance.spec(), Rollout::spec);
+        self.is_behind(instance, task, to) && instance.freeze().matches(node)
+    }
+
+    /// Whether the next task on this worker starts with the specification of its last one.
+    pub(crate) fn keeps_spec(self, instance: &Instance, worker: NodeId) -> bool {
+        self.nodes.node(worker).is_some_and(|node| instance.freeze().matches(node))
+            || (instance.running_rollout().is_none() && self.halted_rollout(instance, Track::Spec).is_some())
+    }
+
+    /// Whether the last attempt at a specification has failed or was rolled back, so that a further one is a retry.
+    pub fn has_spec_failed(self, instance: &Instance, number: u32) -> bool {
+        if instance.running_rollout().is_some_and(|running| running.spec() == number) {
+            return false;
+        }
+        let mut last = instance.rollout.iter().flat_map(|last| last.undoes.as_deref().into_iter().chain([last]));
+        instance.specification(number).warning.is_some()
+            || last.any(|rollout| rollout.state == RolloutState::Failed && rollout.spec() == number)
+            || (number == instance.spec() && instance.unfinished_rollout().is_none() && self.is_halted(instance))
+    }
+}
+
+impl Flows {
+    pub const fn catch_ups(&self) -> CatchUps<'_> {
+        CatchUps { nodes: self.nodes(), tasks: &self.tasks, specs: self.specs() }
     }
 
     /// A machine that replaces one which was frozen during a change is outside that change's plan too.
     pub(crate) fn move_outside_plan(&mut self, old: NodeId, new: NodeId) {
         let [Some(old), Some(new)] = [old, new].map(|id| Some(self.nodes().node(id)?.short_id)) else { return };
-        let affected = self.instances().filter(|it| it.specs.values().any(|spec| spec.outside_plan.contains(&old)));
+        let affected =
+            self.instances.iter().filter(|it| it.specs.values().any(|spec| spec.outside_plan.contains(&old)));
         for name in affected.map(|instance| instance.name.clone()).collect::<Vec<_>>() {
-            self.modify_instance(&name, |instance| {
+            self.instances.modify(&name, |instance| {
                 for spec in instance.specs.values_mut() {
                     if spec.outside_plan.remove(&old) {
                         spec.outside_plan.insert(new);
@@ -126,42 +169,5 @@ impl Flows {
                 }
             });
         }
-    }
-
-    /// The version on which a task is frozen. After its freeze it keeps that until it has caught up.
-    pub(crate) fn frozen_version(&self, instance: &Instance, task: &Task) -> Option<u32> {
-        let node = self.nodes().node(task.node).filter(|_| self.level() >= GATE)?;
-        let was_frozen = instance.specification(instance.spec()).outside_plan.contains(&node.short_id);
-        // A worker may report any version, so only one that the cluster has given to this task counts.
-        let version = task.versions().find(|version| *version == task.running_version())?;
-        (was_frozen || instance.freeze().matches(node)).then_some(version)
-    }
-
-    /// Whether a task stays behind the target of the running rollout, or else the instance's, because it is frozen.
-    pub fn is_frozen_behind(&self, instance: &Instance, task: &Task, node: &Node) -> bool {
-        let to = instance.running_rollout().map_or(instance.spec(), Rollout::spec);
-        self.is_behind(instance, task, to) && instance.freeze().matches(node)
-    }
-
-    /// Says why no wave brings a task the instance's specification or its secret values, if none does.
-    pub(crate) fn held_back_reason(&self, task: &Task) -> Option<String> {
-        let (instance, node) = self.instance(&task.instance).zip(self.nodes().node(task.node))?;
-        let is_halted =
-            |track| instance.active_rollout(track).is_none() && self.halted_rollout(instance, track).is_some();
-        if self.is_frozen_behind(instance, task, node) {
-            Some(format!("frozen at version {}", task.running_version()))
-        } else if is_halted(Track::Spec) && self.has_missed(instance, task) {
-            Some(format!("does not catch up with version {}, which has failed on too many workers", instance.version))
-        } else if is_halted(Track::Secrets) && self.resolver().awaits_secrets(task) {
-            Some("keeps its secret values, because the new ones have failed on too many workers; `longshore secret put` tries again".to_owned())
-        } else {
-            None
-        }
-    }
-
-    /// Whether the next task on this worker starts with the specification of its last one.
-    pub(crate) fn keeps_spec(&self, instance: &Instance, worker: NodeId) -> bool {
-        self.nodes().node(worker).is_some_and(|node| instance.freeze().matches(node))
-            || (instance.running_rollout().is_none() && self.halted_rollout(instance, Track::Spec).is_some())
     }
 }

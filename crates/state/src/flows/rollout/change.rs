@@ -6,8 +6,8 @@
 use super::{Rollout, RolloutState, VersionWarning};
 use crate::flows::Flows;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{RolloutDefaults, RolloutGates, UpgradeOptions, UpgradeTarget, WhenLost, WindowChange};
-use crate::flows::record::{App, Instance};
+use crate::flows::options::{RolloutDefaults, RolloutGates, UpgradeOptions, WhenLost, WindowChange};
+use crate::flows::record::Instance;
 use crate::outcome::ApplyContext;
 use longshore_wire::data::is_default;
 use serde::{Deserialize, Serialize};
@@ -119,22 +119,12 @@ impl Instance {
 }
 
 impl Flows {
-    /// Resolves an upgrade target to an app version; `None` if there is no version to roll back to.
-    pub fn resolve_version(&self, instance: &Instance, target: UpgradeTarget) -> Option<u32> {
-        match target {
-            UpgradeTarget::Version(version) => Some(version),
-            UpgradeTarget::Newest => self.app(&instance.app).and_then(App::newest).map(|newest| newest.version),
-            UpgradeTarget::Previous if instance.rolls_back_secrets() => Some(instance.version),
-            UpgradeTarget::Previous => instance.rollback_spec().map(|number| instance.specification(number).version),
-        }
-    }
-
     /// Sends an instance's changed window to the tasks that wait for it.
     pub(crate) fn resend_window(&mut self, ctx: ApplyContext, name: &str) {
         let update = self.next_revision(ctx);
-        let waiting = self.tasks_of_instance(name).filter(|task| task.is_before_switch());
+        let waiting = self.tasks.of_instance(name).filter(|task| task.is_before_switch());
         for node in waiting.map(|task| task.node).collect::<Vec<_>>() {
-            self.modify_task(name, node, |task| task.update = update);
+            self.tasks.modify(name, node, |task| task.update = update);
         }
     }
 
@@ -151,7 +141,7 @@ impl Flows {
             revision,
             first_revision: instance.unfinished_rollout().map_or(revision, |last| last.first_revision),
             is_rollback: false,
-            long_running: self.replaces_long_running_tasks(instance),
+            long_running: self.legacy().replaces_long_running_tasks(instance),
             to: instance.specification(to).version,
             options,
             state: RolloutState::Running,
@@ -180,27 +170,12 @@ impl Flows {
         self.mark_rolled_back(&instance, rollout.to);
         let per = instance.specification(rollout.spec()).per.clone();
         self.record_groups(&instance.name, per.as_deref());
-        if per != instance.per && !self.awaits_adoption(&instance) {
+        if per != instance.per && !self.grouping().awaits_adoption(&instance) {
             // No task from before a restore can belong to the new groups.
             instance.adopt_after = None;
         }
         instance.rollout = Some(rollout);
-        self.prune_specs(&mut instance);
-        self.modify_instance(&instance.name.clone(), |stored| *stored = instance);
-    }
-
-    /// Makes the target of a complete rollout the instance's current specification.
-    pub(in crate::flows) fn adopt_spec(&self, instance: &mut Instance, to: u32) {
-        if to == instance.spec() {
-            return;
-        }
-        if self.work_differs(instance, &instance.specification(instance.spec()), &instance.specification(to)) {
-            instance.completed = 0;
-            instance.completed_by_group.clear();
-            instance.completed_partitions.clear();
-        }
-        instance.previous = Some(instance.version);
-        instance.previous_spec = instance.spec;
-        instance.set_spec(to);
+        self.specs().prune(&mut instance);
+        self.instances.modify(&instance.name.clone(), |stored| *stored = instance);
     }
 }

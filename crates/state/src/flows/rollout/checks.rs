@@ -9,7 +9,7 @@ use crate::flows::numbered_specs::Specification;
 use crate::flows::options::{Distribution, InstanceSpec};
 use crate::flows::record::Instance;
 use crate::nodes::selector::Selector;
-use longshore_wire::app::{Flow, check_name};
+use longshore_wire::app::check_name;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::{Code, Failure};
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ impl Flows {
         let name = &instance.name;
         let base = instance.base_spec();
         let version = update.version.unwrap_or(base.version);
-        let flow = self.find_flow(instance, version)?;
+        let flow = self.apps.find_flow(instance, version)?;
         if let Some(manager) = &update.managed_by {
             check_name("owner", manager).map_err(|message| Failure::new(Code::Invalid, message))?;
         }
@@ -68,10 +68,10 @@ impl Flows {
     pub(crate) fn check_target(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
         let target = instance.specification(number);
         let version = target.version;
-        let flow = self.find_flow(instance, version)?;
-        self.check_policy_change(instance, target.on, flow)?;
-        if self.data_source(instance, version) != self.data_source(instance, instance.version) {
-            self.check_data_from(instance, version)?;
+        let flow = self.apps.find_flow(instance, version)?;
+        self.apps.check_policy_change(instance, target.on, flow)?;
+        if self.catalog().data_source(instance, version) != self.catalog().data_source(instance, instance.version) {
+            self.catalog().check_data_from(instance, version)?;
         }
         crate::flows::topics::check_declared(instance.topic.as_deref(), flow, version)?;
         let missing = missing_args(&target.args, flow).join(", ");
@@ -87,7 +87,7 @@ impl Flows {
         }
         let Some(placement) = TargetPlacement::for_spec(self, instance, number) else { return Ok(()) };
         let runtime = placement.runtime;
-        self.check_failover(runtime, target.when_lost)?;
+        self.leases().check_failover(runtime, target.when_lost)?;
         let moves = self.moves().moves_tasks(instance, number);
         let mut staying = self.placed_tasks(instance).filter(|(_, node)| !moves || placement.matches(node));
         if let Some((_, node)) = staying.find(|(_, node)| !node.runtimes.contains(runtime)) {
@@ -108,14 +108,14 @@ impl Flows {
     pub(crate) fn check_room(&self, instance: &Instance, number: u32) -> Result<(), Failure> {
         let target = instance.specification(number);
         let version = target.version;
-        if self.declared_reservation(instance, version).is_zero() {
+        if self.apps.declared_reservation(instance, version).is_zero() {
             return Ok(());
         }
         let leaving = BTreeSet::from_iter(self.moves().workers_leaving(instance, number));
         let changing = self
             .placed_tasks(instance)
             .filter(|(task, node)| !leaving.contains(&node.id) && self.needs_restart(instance, task, &target));
-        let Some(shortfall) = self.growth_shortfall(instance, version, changing) else { return Ok(()) };
+        let Some(shortfall) = self.capacity().growth_shortfall(instance, version, changing) else { return Ok(()) };
         let message = format!(
             "version {version} does not fit: {shortfall}; lower `reserve`, stop another instance there, or choose other workers with `longshore flow update {} --app-version {version} --where SELECTOR`",
             instance.name
@@ -132,7 +132,7 @@ impl Flows {
     ) -> Option<String> {
         let name = &instance.name;
         let selector = &target.selector;
-        if self.awaits_adoption(instance) {
+        if self.grouping().awaits_adoption(instance) {
             return Some(format!(
                 "cannot move the tasks of '{name}': the instance is waiting for its workers to report after a restore; see `longshore flow show {name}`"
             ));
@@ -147,7 +147,7 @@ impl Flows {
         }
         let mut desired_count = target.on.task_count().unwrap_or(1);
         if let Some(label) = &target.per {
-            let groups = self.groups_with_workers(&placement.target);
+            let groups = self.grouping().groups_with_workers(&placement.target);
             if let Some(reason) = groups.iter().find_map(|group| self.group_rejection_reason(group, label, placement)) {
                 return Some(reason);
             }
@@ -159,9 +159,9 @@ impl Flows {
             desired_count = 1;
         } else if instance.on != Distribution::All
             && target.on != Distribution::All
-            && self.data_policy(instance) == DataPolicy::Pinned
+            && self.apps.data_policy(instance) == DataPolicy::Pinned
         {
-            let groups = self.groups(instance);
+            let groups = self.grouping().groups(instance);
             let vacant = groups.iter().flat_map(Group::pins).filter_map(|location| self.nodes().node(location.node));
             let pins = self.placed_tasks(instance).map(|(_, node)| node).chain(vacant);
             let (inside, outside): (Vec<_>, Vec<_>) = pins.partition(|node| placement.matches(node));
@@ -198,7 +198,7 @@ impl Flows {
             .partition(|(task, node)| placement.keeps(self, task, node));
         let (task, node) = leaving.first()?;
         let worker = &node.name;
-        let is_pinned = task.exclusive && self.data_policy(group.instance) == DataPolicy::Pinned;
+        let is_pinned = task.exclusive && self.apps.data_policy(group.instance) == DataPolicy::Pinned;
         let Some(value) = group.value else {
             return is_pinned.then(|| format!(
 "the data of '{name}' is pinned to '{worker}', which lacks the label `{label}`; set it with `longshore node label {worker} {label}=VALUE`"
@@ -215,13 +215,5 @@ impl Flows {
         }
         let available = group.workers.iter().filter(|node| placement.is_available(self, node)).count();
         (available < to_replace).then(|| format!("{label}={value} would lose its task on '{worker}': too few workers there match `{selector}` and can take one"))
-    }
-
-    /// Looks up the instance's flow in an app version. Fails with `NotFound` if either is missing.
-    fn find_flow(&self, instance: &Instance, version: u32) -> Result<&Flow, Failure> {
-        let Instance { app, flow, .. } = instance;
-        let message =
-            || format!("the app '{app}' has no version {version} with a flow '{flow}'; see `longshore app show {app}`");
-        Ok(self.flow_of(instance, version).ok_or_else(|| Failure::new(Code::NotFound, message()))?.1)
     }
 }

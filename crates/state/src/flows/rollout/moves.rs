@@ -40,7 +40,7 @@ impl<'a> TargetPlacement<'a> {
     /// selector is invalid.
     pub(crate) fn for_spec(flows: &'a Flows, instance: &Instance, number: u32) -> Option<Self> {
         let spec = instance.specification(number);
-        let (app, flow) = flows.flow_of(instance, spec.version)?;
+        let (app, flow) = flows.apps.flow_of(instance, spec.version)?;
         let manifest = &app.manifest;
         let selector = Selector::parse_for_flow(&spec.selector).ok()?;
         let mut target = instance.clone();
@@ -49,10 +49,10 @@ impl<'a> TargetPlacement<'a> {
             selector,
             runtime: manifest.runtime_of(flow),
             level: manifest.level().max(instance.lease_level(spec.when_lost)),
-            source: flows.data_source(instance, spec.version),
+            source: flows.catalog().data_source(instance, spec.version),
             on: spec.on,
             when_lost: spec.when_lost,
-            room: flows.room_check(&target, flows.declared_reservation(instance, spec.version)),
+            room: flows.capacity().room_check(&target, flows.apps.declared_reservation(instance, spec.version)),
             target,
         })
     }
@@ -65,7 +65,7 @@ impl<'a> TargetPlacement<'a> {
 
     /// Whether a task's worker matches, and is still in the task's group.
     pub(crate) fn keeps(&self, flows: &Flows, task: &Task, node: &Node) -> bool {
-        self.matches(node) && flows.task_group(&self.target, task) == self.target.group_of(node)
+        self.matches(node) && flows.grouping().task_group(&self.target, task) == self.target.group_of(node)
     }
 
     /// Whether a task is exclusive and leased as the target requires. Both are fixed for a task's lifetime, so an
@@ -89,9 +89,9 @@ impl<'a> TargetPlacement<'a> {
             && self.is_supported_by(node)
             && node.has_runtime(self.runtime)
             && self.matches(node)
-            && self.source.is_none_or(|source| flows.has_source_task(&self.target.app, source, node))
-            && flows.task_at(&self.target.name, node.id).is_none()
-            && !flows.is_pinned_to_other_group(&self.target, node)
+            && self.source.is_none_or(|source| flows.tasks.has_source_task(&self.target.app, source, node))
+            && flows.tasks.at(&self.target.name, node.id).is_none()
+            && !flows.grouping().is_pinned_to_other_group(&self.target, node)
             && self.room.fits(node)
     }
 }
@@ -122,11 +122,6 @@ impl Flows {
     pub(crate) const fn moves(&self) -> Moves<'_> {
         Moves { flows: self }
     }
-
-    /// Iterates over the instance's tasks, except those that are unassigned and must stop.
-    pub(crate) fn assigned_tasks(&self, instance: &Instance) -> impl Iterator<Item = &Task> {
-        self.tasks_of_instance(&instance.name).filter(|task| task.assigned)
-    }
 }
 
 impl<'a> Moves<'a> {
@@ -142,7 +137,7 @@ impl<'a> Moves<'a> {
     /// How many more tasks may be placed in the instance's current rollout wave.
     pub(crate) fn wave_capacity(self, instance: &Instance) -> usize {
         let limit = instance.moving_rollout().and_then(|rollout| rollout.limit);
-        limit.map_or(usize::MAX, |limit| limit.saturating_sub(self.flows.assigned_tasks(instance).count()))
+        limit.map_or(usize::MAX, |limit| limit.saturating_sub(self.flows.tasks.assigned(instance).count()))
     }
 
     /// Whether a worker is available to which the rollout can move a task.
@@ -155,7 +150,7 @@ impl<'a> Moves<'a> {
     /// exit may never be reported.
     pub(crate) fn stopping_task_in_wave(self, instance: &Instance) -> Option<(&'a Task, &'a Node)> {
         instance.moving_rollout()?;
-        let stopping = self.flows.tasks_of_instance(&instance.name).filter(|task| !task.assigned);
+        let stopping = self.flows.tasks.of_instance(&instance.name).filter(|task| !task.assigned);
         let stopping = stopping.filter_map(|task| Some((task, self.flows.nodes().node(task.node)?)));
         stopping
             .filter(|(task, node)| task.leased || !node.is_disconnected())
@@ -181,12 +176,13 @@ impl<'a> Moves<'a> {
         }
         let mut available: Vec<&Node> = placement.available_workers(self.flows).collect();
         available.sort_by_key(|node| node.short_id);
-        let tasks = || self.flows.tasks_of_instance(&instance.name);
+        let tasks = || self.flows.tasks.of_instance(&instance.name);
         let exclusive = || tasks().filter(|task| task.exclusive && task.revision > instance.revision);
         let missing = match placement.on {
             // Each group changes as soon as its own exclusive tasks have exited.
             Distribution::All if instance.per.is_some() => {
-                let occupied: BTreeSet<_> = exclusive().map(|task| self.flows.task_group(instance, task)).collect();
+                let occupied: BTreeSet<_> =
+                    exclusive().map(|task| self.flows.grouping().task_group(instance, task)).collect();
                 available.retain(|node| !occupied.contains(&instance.group_of(node)));
                 usize::MAX
             }
@@ -196,7 +192,7 @@ impl<'a> Moves<'a> {
                 .min()
                 .map_or(usize::MAX, |count| count.saturating_sub(tasks().count())),
             Distribution::One | Distribution::Count(_) => {
-                self.flows.groups(&instance.for_placement()).entry(None).remaining()
+                self.flows.grouping().groups(&instance.for_placement()).entry(None).remaining()
             }
             Distribution::Partitions(_) => {
                 let active = self
@@ -205,7 +201,7 @@ impl<'a> Moves<'a> {
                     .filter(|(task, node)| node.accepts_tasks() && !task.state().is_final());
                 let (count, held) =
                     active.fold((0, 0), |(count, held), (task, _)| (count + 1, held + task.held_partitions().count()));
-                (held + self.flows.free_partitions(instance).len()).saturating_sub(count)
+                (held + self.flows.tasks.free_partitions(instance).len()).saturating_sub(count)
             }
         };
         available.into_iter().take(missing).map(|node| node.id).collect()
@@ -214,7 +210,7 @@ impl<'a> Moves<'a> {
     /// [`Self::workers_to_add`] under `--per`. A group that waits for its pinned worker does not hold up the rollout.
     fn workers_to_add_by_group(self, placement: &TargetPlacement) -> Vec<NodeId> {
         let mut added = Vec::new();
-        let groups = self.flows.groups_with_workers(&placement.target);
+        let groups = self.flows.grouping().groups_with_workers(&placement.target);
         for group in groups.iter().filter(|group| !placement.target.is_adopting(group.value)) {
             let pins: BTreeSet<NodeId> = group.pins().map(|pin| pin.node).collect();
             let available = group.workers.iter().filter(|node| placement.is_available(self.flows, node));
@@ -232,7 +228,8 @@ impl<'a> Moves<'a> {
         let is_finished = |task: &Task| task.has_completed() && !self.flows.needs_restart(instance, task, &target);
         let (mut leaving, mut staying): (Vec<_>, Vec<_>) = self
             .flows
-            .assigned_tasks(instance)
+            .tasks
+            .assigned(instance)
             .filter_map(|task| Some((task, self.flows.nodes().node(task.node).filter(|node| !node.is_draining())?)))
             .partition(|(task, node)| {
                 !placement.is_compatible(task) || !(placement.keeps(self.flows, task, node) || is_finished(task))
@@ -243,7 +240,7 @@ impl<'a> Moves<'a> {
                 && task.status.as_ref().is_none_or(|status| !status.has_failing_verdict())
         };
         // A task is not ready while it switches. If that made it surplus, its wave would end without a verdict.
-        let has_new_work = self.flows.work_differs(instance, &instance.specification(instance.spec()), &target);
+        let has_new_work = self.flows.specs().work_differs(instance, &instance.specification(instance.spec()), &target);
         let since = instance.running_rollout().map(|it| if has_new_work { it.first_revision } else { it.revision });
         let has_turn = |task: &Task| {
             let turn = since.and_then(|since| task.turn_since(Track::Spec, since));
@@ -256,7 +253,7 @@ impl<'a> Moves<'a> {
         // count.
         let mut counts = BTreeMap::<_, usize>::new();
         for (task, node) in staying {
-            let group = self.flows.task_group(&placement.target, task);
+            let group = self.flows.grouping().task_group(&placement.target, task);
             let count = counts.entry(group).or_default();
             *count += 1;
             if *count > placement.target.desired_count(group) {

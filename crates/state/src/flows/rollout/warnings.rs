@@ -40,27 +40,10 @@ impl Flows {
 
     fn set_warning(&mut self, app: &str, version: u32, warning: Option<VersionWarning>) {
         if self.level() >= DURABLE_WORKERS
-            && let Some(version) = self.apps.get_mut(app).and_then(|app| Arc::make_mut(app).versions.get_mut(&version))
+            && let Some(version) =
+                self.apps.by_name.get_mut(app).and_then(|app| Arc::make_mut(app).versions.get_mut(&version))
         {
             version.warning = warning;
         }
-    }
-
-    /// Whether the last attempt at a specification has failed or was rolled back, so that a further one is a retry.
-    pub fn has_spec_failed(&self, instance: &Instance, number: u32) -> bool {
-        if instance.running_rollout().is_some_and(|running| running.spec() == number) {
-            return false;
-        }
-        let mut last = instance.rollout.iter().flat_map(|last| last.undoes.as_deref().into_iter().chain([last]));
-        instance.specification(number).warning.is_some()
-            || last.any(|rollout| rollout.state == RolloutState::Failed && rollout.spec() == number)
-            || (number == instance.spec()
-                && instance.unfinished_rollout().is_none()
-                && self.is_catch_up_halted(instance))
-    }
-
-    /// The warning on an instance's current version, if any.
-    pub fn version_warning(&self, instance: &Instance) -> Option<VersionWarning> {
-        self.flow_of(instance, instance.version)?.0.warning
     }
 }

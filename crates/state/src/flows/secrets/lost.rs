@@ -4,54 +4,57 @@
 //! A task keeps such a value until the secret changes again, because the snapshot's value may have been revoked.
 
 use crate::flows::Flows;
+use crate::flows::secrets::resolver::SecretResolver;
 use crate::flows::tasks::Task;
 use longshore_wire::NodeId;
 use longshore_wire::task::TaskStatus;
 use std::collections::BTreeMap;
 
-impl Flows {
+impl<'a> SecretResolver<'a> {
     /// Whether a status shows secret values that a snapshot restore has lost from the cluster, and that the task's
     /// record does not list yet.
-    pub(crate) fn has_unrecorded_secrets(&self, worker: NodeId, status: &TaskStatus) -> bool {
+    pub(crate) fn has_unrecorded_secrets(self, worker: NodeId, status: &TaskStatus) -> bool {
         self.unrecorded_secrets(worker, status).is_some()
     }
 
-    /// Records in a worker's tasks the secret versions that the worker reports, but that a snapshot restore has lost
-    /// from the cluster.
-    pub(crate) fn record_lost_secrets(&mut self, worker: NodeId, reported: &[TaskStatus]) {
-        for status in reported {
-            if let Some((task, lost_secrets)) = self.unrecorded_secrets(worker, status) {
-                self.insert_task(Task { lost_secrets, ..task.clone() });
-            }
-        }
+    /// The secrets that a task's worker must erase: only a lost app version declares them, and they have changed. The
+    /// worker gets no new value, or it could obtain any secret by claiming such a version.
+    pub(crate) fn secrets_to_erase(self, task: &'a Task) -> impl Iterator<Item = &'a String> {
+        let must_erase = move |declared: &str, stored: u64| {
+            let newest = self.target_version(task, declared);
+            let has_changed = if self.nodes.is_lost_revision(stored) { newest > stored } else { newest != stored };
+            has_changed && !self.secret_versions(task).contains_key(declared)
+        };
+        let unlisted = task.deployment_status().into_iter().flat_map(|reported| &reported.unlisted_secrets);
+        unlisted.filter_map(move |(declared, stored)| must_erase(declared, *stored).then_some(declared))
     }
 
     /// Returns the status's task and those of its secret versions that a snapshot restore has lost, by declared name;
     /// `None` if there are none or they are recorded already. The status must predate the restore, or it could undo a
     /// later change.
-    fn unrecorded_secrets(&self, worker: NodeId, status: &TaskStatus) -> Option<(&Task, BTreeMap<String, u64>)> {
-        let revisions = &self.cluster()?.lost_history.as_ref()?.revisions;
+    fn unrecorded_secrets(self, worker: NodeId, status: &TaskStatus) -> Option<(&'a Task, BTreeMap<String, u64>)> {
+        let revisions = &self.nodes.cluster()?.lost_history.as_ref()?.revisions;
         let reported = status.deployment.as_ref().filter(|_| revisions.contains(&status.revision))?;
-        let task = self.task(&status.task).filter(|task| task.node == worker && task.should_run())?;
+        let task = self.tasks.get(self.nodes, &status.task).filter(|task| task.node == worker && task.should_run())?;
         let mut lost = reported.secrets.clone();
         lost.retain(|declared, version| {
             revisions.contains(version)
-                && self.resolver().target_version(task, declared) < revisions.start
-                && self.resolver().secret_versions(task).contains_key(declared)
+                && self.target_version(task, declared) < revisions.start
+                && self.secret_versions(task).contains_key(declared)
         });
-        (!lost.is_empty() && task.lost_secrets.is_empty() && self.has_deployments()).then_some((task, lost))
+        (!lost.is_empty() && task.lost_secrets.is_empty() && self.nodes.has_deployments()).then_some((task, lost))
     }
+}
 
-    /// The secrets that a task's worker must erase: only a lost app version declares them, and they have changed. The
-    /// worker gets no new value, or it could obtain any secret by claiming such a version.
-    pub(crate) fn secrets_to_erase<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = &'a String> {
-        let must_erase = move |declared: &str, stored: u64| {
-            let newest = self.resolver().target_version(task, declared);
-            let has_changed = if self.is_lost_revision(stored) { newest > stored } else { newest != stored };
-            has_changed && !self.resolver().secret_versions(task).contains_key(declared)
-        };
-        let unlisted = task.deployment_status().into_iter().flat_map(|reported| &reported.unlisted_secrets);
-        unlisted.filter_map(move |(declared, stored)| must_erase(declared, *stored).then_some(declared))
+impl Flows {
+    /// Records in a worker's tasks the secret versions that the worker reports, but that a snapshot restore has lost
+    /// from the cluster.
+    pub(crate) fn record_lost_secrets(&mut self, worker: NodeId, reported: &[TaskStatus]) {
+        for status in reported {
+            if let Some((task, lost_secrets)) = self.resolver().unrecorded_secrets(worker, status) {
+                self.tasks.insert(Task { lost_secrets, ..task.clone() });
+            }
+        }
     }
 }
 

@@ -4,22 +4,19 @@
 //! (`rollout`), and it skips values that an operator has withdrawn from its instance. Below feature level 9, the
 //! task's specification decides instead (`legacy`).
 
+use crate::auth::Auth;
 use crate::auth::credentials::Holder;
 use crate::flows::Flows;
+use crate::flows::tables::{Apps, Instances, Tasks};
 use crate::flows::tasks::Task;
+use crate::nodes::Nodes;
 use crate::nodes::record::Node;
-use crate::secrets::{SecretName, SecretVersion};
+use crate::secrets::{SecretName, SecretVersion, Secrets};
 use longshore_wire::deployment::{Deployment, NO_SECRET_VALUE};
 use longshore_wire::secret::split_declared;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Answers which secret values a task gets.
-#[derive(Debug, Clone, Copy)]
-pub struct SecretResolver<'a> {
-    flows: &'a Flows,
-}
 
 /// A secret of which a task lacks the newest value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,9 +29,34 @@ pub struct OutdatedSecret {
     pub is_withdrawn: bool,
 }
 
+/// Answers which secret values a task gets.
+#[derive(Clone, Copy)]
+pub struct SecretResolver<'a> {
+    pub(in crate::flows) nodes: &'a Nodes,
+    pub(in crate::flows) auth: &'a Auth,
+    pub(in crate::flows) apps: &'a Apps,
+    pub(in crate::flows) instances: &'a Instances,
+    pub(in crate::flows) tasks: &'a Tasks,
+    pub(in crate::flows) secrets: &'a Secrets,
+}
+
+impl SecretResolver<'_> {
+    /// Whether a value that a task keeps until its wave has been revoked or removed.
+    pub(crate) fn has_erased_secret(self, task: &Task) -> bool {
+        task.previous_secrets.keys().any(|declared| self.previous_secret(task, declared).is_none())
+    }
+}
+
 impl Flows {
     pub const fn resolver(&self) -> SecretResolver<'_> {
-        SecretResolver { flows: self }
+        SecretResolver {
+            nodes: self.nodes(),
+            auth: &self.auth,
+            apps: &self.apps,
+            instances: &self.instances,
+            tasks: &self.tasks,
+            secrets: &self.secrets,
+        }
     }
 }
 
@@ -46,7 +68,7 @@ impl<'a> SecretResolver<'a> {
         if secrets.is_empty() {
             return None;
         }
-        let node = self.flows.nodes().node(task.node)?;
+        let node = self.nodes.node(task.node)?;
         secrets.into_iter().find_map(|(declared, found)| match found {
             Some(stored) => {
                 self.check_recipient(stored, node.id, &node.credential).err().map(|failure| failure.message)
@@ -65,8 +87,10 @@ impl<'a> SecretResolver<'a> {
         worker: NodeId,
         credential: &str,
     ) -> Result<Vec<&'a SecretVersion>, Failure> {
-        let task =
-            self.flows.task(&spec.task).filter(|task| task.node == worker && self.task_secrets(task) == spec.secrets);
+        let task = self
+            .tasks
+            .get(self.nodes, &spec.task)
+            .filter(|task| task.node == worker && self.task_secrets(task) == spec.secrets);
         let found = self.resolve_secrets(task.ok_or_else(secrets_modified)?).into_iter().filter_map(|(_, found)| found);
         found.map(|stored| self.check_recipient(stored, worker, credential).map(|()| stored)).collect()
     }
@@ -81,7 +105,7 @@ impl<'a> SecretResolver<'a> {
         worker: NodeId,
         credential: &str,
     ) -> Result<Vec<(String, &'a SecretVersion)>, Failure> {
-        let task = self.flows.task(&deployment.spec.task);
+        let task = self.tasks.get(self.nodes, &deployment.spec.task);
         let task = task.filter(|task| task.node == worker && self.listed_secrets(task) == deployment.secrets);
         let task = task.ok_or_else(secrets_modified)?;
         let mut values = Vec::new();
@@ -99,7 +123,7 @@ impl<'a> SecretResolver<'a> {
 
     /// The secrets of which a task's process, or else its next one, does not have the newest value.
     pub fn outdated_secrets(self, task: &Task) -> Vec<OutdatedSecret> {
-        let Some(instance) = self.flows.instance(&task.instance) else { return Vec::new() };
+        let Some(instance) = self.instances.get(&task.instance) else { return Vec::new() };
         if !task.should_run() || task.is_done() {
             return Vec::new();
         }
@@ -107,8 +131,8 @@ impl<'a> SecretResolver<'a> {
         let is_in_transit = task.has_secrets_in_transit();
         let outdated = |declared: &String| {
             let (app, name) = split_declared(&task.app, declared);
-            let node = self.flows.nodes().node(task.node)?;
-            let newest = self.flows.secrets.resolve_newest(app, name, node, &BTreeSet::new())?;
+            let node = self.nodes.node(task.node)?;
+            let newest = self.secrets.resolve_newest(app, name, node, &BTreeSet::new())?;
             // A task may have got a newer revision before the wave that brings this value.
             let is_last_changed =
                 instance.secret_rollout.as_ref().is_some_and(|last| last.secrets.contains(&format!("{app}/{name}")));
@@ -125,7 +149,7 @@ impl<'a> SecretResolver<'a> {
                 is_withdrawn,
             })
         };
-        let mut names: BTreeSet<_> = self.flows.declared_secrets(instance, task.running_version()).collect();
+        let mut names: BTreeSet<_> = self.apps.declared_secrets(instance, task.running_version()).collect();
         // Only the worker knows the secrets of a version that was lost in a restore.
         names.extend(task.deployment_status().into_iter().flat_map(|reported| reported.secrets.keys()));
         names.into_iter().filter_map(outdated).collect()
@@ -142,43 +166,43 @@ impl<'a> SecretResolver<'a> {
     /// The version of each secret that any of a task's app versions declares; [`NO_SECRET_VALUE`] if the worker gets
     /// none.
     pub(crate) fn secret_versions(self, task: &Task) -> BTreeMap<String, u64> {
-        let Some(instance) = self.flows.instance(&task.instance) else { return BTreeMap::new() };
+        let Some(instance) = self.instances.get(&task.instance) else { return BTreeMap::new() };
         let version = |declared: &String| {
             let stored = self.current_secret(task, declared).filter(|stored| self.may_receive(task, stored));
             let version = stored.map_or(NO_SECRET_VALUE, |stored| stored.version);
             (declared.clone(), task.lost_secrets.get(declared).copied().unwrap_or(version))
         };
-        task.versions().flat_map(|version| self.flows.declared_secrets(instance, version)).map(version).collect()
+        task.versions().flat_map(|version| self.apps.declared_secrets(instance, version)).map(version).collect()
     }
 
     /// The value of [`Deployment::secrets`] for a task.
     pub(crate) fn listed_secrets(self, task: &Task) -> BTreeMap<String, u64> {
         let mut versions = self.secret_versions(task);
-        versions.extend(self.flows.secrets_to_erase(task).map(|declared| (declared.clone(), NO_SECRET_VALUE)));
+        versions.extend(self.secrets_to_erase(task).map(|declared| (declared.clone(), NO_SECRET_VALUE)));
         versions
     }
 
     /// Why the worker may not receive a newer value that its task is waiting for, if that is so.
     pub(crate) fn withheld_secret_reason(self, task: &Task) -> Option<String> {
-        let node = self.flows.nodes().node(task.node)?;
+        let node = self.nodes.node(task.node)?;
         let mut targets = task.previous_secrets.keys().filter_map(|declared| self.target_secret(task, declared));
         targets.find_map(|stored| self.check_recipient(stored, node.id, &node.credential).err()).map(|it| it.message)
     }
 
     /// Each secret that a task's desired app version declares, with the value that the task gets.
     fn resolve_secrets(self, task: &Task) -> Vec<(&'a str, Option<&'a SecretVersion>)> {
-        let Some(instance) = self.flows.instance(&task.instance).filter(|_| self.flows.stored_spec(task).is_some())
+        let Some(instance) = self.instances.get(&task.instance).filter(|_| self.instances.stored_spec(task).is_some())
         else {
             return Vec::new();
         };
-        let declared = self.flows.declared_secrets(instance, task.version);
+        let declared = self.apps.declared_secrets(instance, task.version);
         declared.map(|declared| (declared.as_str(), self.current_secret(task, declared))).collect()
     }
 
     /// The value of a declared secret that a task gets now.
     fn current_secret(self, task: &Task, declared: &str) -> Option<&'a SecretVersion> {
-        if !self.flows.has_deployments() {
-            return self.flows.pinned_secret(task, self.flows.stored_spec(task)?, declared);
+        if !self.nodes.has_deployments() {
+            return self.pinned_secret(task, self.instances.stored_spec(task)?, declared);
         }
         self.previous_secret(task, declared).or_else(|| self.target_secret(task, declared))
     }
@@ -187,41 +211,38 @@ impl<'a> SecretResolver<'a> {
     pub(super) fn previous_secret(self, task: &Task, declared: &str) -> Option<&'a SecretVersion> {
         let version = *task.previous_secrets.get(declared)?;
         let (app, name) = split_declared(&task.app, declared);
-        self.flows.secrets.find_version(app, name, self.flows.nodes().node(task.node)?, version)
+        self.secrets.find_version(app, name, self.nodes.node(task.node)?, version)
     }
 
     /// The value of a declared secret that a task gets once the current secret rollout has reached it.
     pub(super) fn target_secret(self, task: &Task, declared: &str) -> Option<&'a SecretVersion> {
         let (app, name) = split_declared(&task.app, declared);
-        let withdrawn = &self.flows.instance(&task.instance)?.withdrawn_secrets;
-        self.flows.secrets.resolve_newest(app, name, self.flows.nodes().node(task.node)?, withdrawn)
+        let withdrawn = &self.instances.get(&task.instance)?.withdrawn_secrets;
+        self.secrets.resolve_newest(app, name, self.nodes.node(task.node)?, withdrawn)
     }
 
     /// The value of a declared secret that a task gets once all rollouts have finished, at any feature level.
     pub(crate) fn final_secret(self, task: &Task, declared: &str) -> Option<&'a SecretVersion> {
-        if self.flows.has_deployments() {
+        if self.nodes.has_deployments() {
             return self.target_secret(task, declared);
         }
-        self.flows.pinned_secret(task, &self.flows.instance(&task.instance)?.base_spec(), declared)
+        self.pinned_secret(task, &self.instances.get(&task.instance)?.base_spec(), declared)
     }
 
     /// Whether the recorded credential of a task's worker permits this value.
     pub(super) fn may_receive(self, task: &Task, stored: &SecretVersion) -> bool {
-        self.flows
-            .nodes()
-            .node(task.node)
-            .is_some_and(|node| self.check_recipient(stored, node.id, &node.credential).is_ok())
+        self.nodes.node(task.node).is_some_and(|node| self.check_recipient(stored, node.id, &node.credential).is_ok())
     }
 
     /// Checks that a site's value only goes to a worker with a bound credential. A peer with a shared credential can
     /// claim any node id, and with it that node's labels.
     fn check_recipient(self, stored: &SecretVersion, worker: NodeId, credential: &str) -> Result<(), Failure> {
         let SecretName { app, name, selector } = &stored.secret;
-        let holder = self.flows.auth.credential(credential).and_then(|credential| credential.holder.as_ref());
+        let holder = self.auth.credential(credential).and_then(|credential| credential.holder.as_ref());
         if selector.is_empty() || holder == Some(&Holder::Node(worker)) {
             return Ok(());
         }
-        let node = self.flows.nodes().node_name(worker);
+        let node = self.nodes.node_name(worker);
         let message = format!(
             "a site-specific value of the secret {app}/{name} requires a worker with its own credential; run `longshore credential create worker --node {node}` and install it there"
         );
@@ -229,7 +250,7 @@ impl<'a> SecretResolver<'a> {
     }
 
     fn missing_secret_message(self, (app, name): (&str, &str), node: &Node) -> String {
-        if !self.flows.secrets.has_value(app, name) {
+        if !self.secrets.has_value(app, name) {
             return format!("the task's secret is missing; run `longshore secret put {app}/{name}`");
         }
         format!(

@@ -6,7 +6,7 @@
 use crate::flows::Flows;
 use crate::flows::deployments::SecretUpdate;
 use crate::flows::legacy::WaveResult;
-use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::record::Instance;
 use crate::flows::rollout::{Rollout, RolloutState};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
@@ -76,6 +76,12 @@ impl Instance {
 }
 
 impl Task {
+    /// Whether the task waits for its wave of a secret rollout, or its process does not have that wave's values yet.
+    pub fn has_pending_secrets(&self) -> bool {
+        let is_changing = self.deployment_status().is_some_and(|reported| reported.secrets_change.is_some());
+        !self.is_done() && (!self.previous_secrets.is_empty() || self.has_secrets_in_transit() || is_changing)
+    }
+
     /// Sends the task its current secret values under a new revision.
     fn update_secrets(&mut self, revision: u64) {
         let was_failing = self.is_down();
@@ -105,7 +111,7 @@ impl Flows {
         (kind, version): (SecretRolloutKind, Option<u64>),
     ) {
         self.forget_stopped_secrets((&secret.app, &secret.name), version);
-        for mut instance in self.instances_using(&secret.app, &secret.name).cloned().collect::<Vec<_>>() {
+        for mut instance in self.catalog().instances_using(&secret.app, &secret.name).cloned().collect::<Vec<_>>() {
             let name = instance.name.clone();
             let unfinished =
                 instance.secret_rollout.clone().filter(|last| last.rollout.state != RolloutState::Complete);
@@ -119,9 +125,8 @@ impl Flows {
                 }
             }
             instance.withdrawn_secrets.retain(|withdrawn| Some(*withdrawn) != version);
-            self.modify_instance(&instance.name, |stored| {
-                stored.withdrawn_secrets.clone_from(&instance.withdrawn_secrets)
-            });
+            self.instances
+                .modify(&instance.name, |stored| stored.withdrawn_secrets.clone_from(&instance.withdrawn_secrets));
             if !self.record_previous_secrets(ctx, before, &instance, kind) {
                 continue;
             }
@@ -129,7 +134,7 @@ impl Flows {
                 // Starting over would skip the evaluation of the current wave.
                 Some(running) if kind == SecretRolloutKind::Put && running.kind != SecretRolloutKind::Rollback => {
                     let merged = SecretRollout { secrets, rollback_withdraws, ..running.clone() };
-                    self.modify_instance(&instance.name, |stored| stored.secret_rollout = Some(merged));
+                    self.instances.modify(&instance.name, |stored| stored.secret_rollout = Some(merged));
                 }
                 _ => {
                     let mut rollout = self.new_secret_rollout(ctx, &instance);
@@ -169,7 +174,7 @@ impl Flows {
             std::mem::swap(&mut instance.withdrawn_secrets, &mut rollback_withdraws);
         }
         let before = self.clone();
-        self.modify_instance(&name, |stored| stored.withdrawn_secrets.clone_from(&instance.withdrawn_secrets));
+        self.instances.modify(&name, |stored| stored.withdrawn_secrets.clone_from(&instance.withdrawn_secrets));
         let kind = SecretRolloutKind::Rollback;
         self.record_previous_secrets(ctx, &before, &instance, kind);
         rollout.is_rollback = true;
@@ -201,10 +206,10 @@ impl Flows {
         instance.withdrawn_secrets.retain(|version| stored.contains(version));
         new.rollback_withdraws.retain(|version| stored.contains(version));
         instance.secret_rollout = Some(new);
-        if self.has_legacy_rollouts() {
-            return self.end_secret_wave(ctx, instance, &WaveResult::default());
+        if self.nodes().has_legacy_rollouts() {
+            return self.legacy_mut().end_secret_wave(ctx, instance, &WaveResult::default());
         }
-        self.modify_instance(&instance.name.clone(), |stored| *stored = instance);
+        self.instances.modify(&instance.name.clone(), |stored| *stored = instance);
     }
 
     /// Records in each task the values that it had in `before` and that have changed since. Returns whether any task
@@ -220,7 +225,7 @@ impl Flows {
         let mut is_any_waiting = false;
         let mut changed = Vec::new();
         // A new value does not rerun completed work.
-        for earlier in before.tasks_of_instance(&instance.name).filter(|task| task.should_run() && !task.is_done()) {
+        for earlier in before.tasks.of_instance(&instance.name).filter(|task| task.should_run() && !task.is_done()) {
             let mut task = earlier.clone();
             task.previous_secrets = before.resolver().secret_versions(earlier);
             // A task may still be waiting to give up an erased value, which no longer resolves.
@@ -262,7 +267,7 @@ impl Flows {
             }
         }
         for task in changed {
-            self.insert_task(task);
+            self.tasks.insert(task);
         }
         is_any_waiting
     }
@@ -276,25 +281,6 @@ impl Flows {
         self.instance_wait_reason(instance, is_untried)
     }
 
-    /// Whether a task that has missed a secret rollout must get its values now.
-    pub(crate) fn must_catch_up_secrets(&self, instance: &Instance, task: &Task, node: &Node) -> bool {
-        let is_left_to_rollout = instance.secret_rollout.as_ref().is_some_and(|last| match last.rollout.state {
-            RolloutState::Running => true,
-            // A later put that has failed must not leave an erased value in use.
-            RolloutState::Failed => !self.has_erased_secret(task) && !last.kind.erases(),
-            RolloutState::Complete => false,
-        });
-        !is_left_to_rollout
-            && !node.is_disconnected()
-            && instance.desired_state == DesiredInstanceState::Running
-            && self.resolver().awaits_secrets(task)
-    }
-
-    /// Whether a value that a task keeps until its wave has been revoked or removed.
-    pub(crate) fn has_erased_secret(&self, task: &Task) -> bool {
-        task.previous_secrets.keys().any(|declared| self.resolver().previous_secret(task, declared).is_none())
-    }
-
     /// Gives a task the newest values. It keeps a previous one only if its worker may not receive the newest.
     pub(crate) fn release_secrets(&self, task: &mut Task, revision: u64) {
         let earlier = task.clone();
@@ -305,7 +291,7 @@ impl Flows {
     /// Sends a task the values that an operator has changed. They may be the fix for a failed job, so that runs again.
     fn update_changed_secrets(&self, task: &mut Task, revision: u64) {
         let must_retry = task.state() == TaskState::Failed
-            && self.is_failed_job(task)
+            && self.ended_jobs().is_failed(task)
             && self.resolver().secret_error(task).is_none();
         task.update_secrets(revision);
         if must_retry {
@@ -316,16 +302,16 @@ impl Flows {
     /// Sends new values to the tasks on `workers` whose secrets have changed since `before` without a rollout, because
     /// of a label or a credential.
     pub(crate) fn refresh_secrets(&mut self, ctx: ApplyContext, before: &Self, workers: &[NodeId]) {
-        if !self.has_deployments() {
-            return self.refresh_pinned_secrets(ctx, before, workers);
+        if !self.nodes().has_deployments() {
+            return self.legacy_mut().refresh_pinned_secrets(ctx, before, workers);
         }
-        let tasks = workers.iter().flat_map(|worker| self.desired_tasks_on(*worker));
+        let tasks = workers.iter().flat_map(|worker| self.tasks.desired_on(*worker));
         for mut task in tasks.filter(|task| !task.is_done() && !task.unconfirmed).cloned().collect::<Vec<_>>() {
-            let Some(earlier) = before.task_at(&task.instance, task.node) else { continue };
+            let Some(earlier) = before.tasks.at(&task.instance, task.node) else { continue };
             let versions = before.resolver().secret_versions(earlier);
             let stored = task.previous_secrets.clone();
             // Its worker has already erased the values, and a new revision would make an older worker run it again.
-            let is_failed_job = self.is_failed_job(&task);
+            let is_failed_job = self.ended_jobs().is_failed(&task);
             for (declared, version) in &versions {
                 if before.resolver().target_version(earlier, declared)
                     != self.resolver().target_version(&task, declared)
@@ -342,13 +328,7 @@ impl Flows {
             } else if task.previous_secrets == stored {
                 continue;
             }
-            self.insert_task(task);
+            self.tasks.insert(task);
         }
-    }
-
-    /// Whether a task waits for its wave of a secret rollout, or its process does not have that wave's values yet.
-    pub fn has_pending_secrets(&self, task: &Task) -> bool {
-        let is_changing = task.deployment_status().is_some_and(|reported| reported.secrets_change.is_some());
-        !task.is_done() && (!task.previous_secrets.is_empty() || task.has_secrets_in_transit() || is_changing)
     }
 }

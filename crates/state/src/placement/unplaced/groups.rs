@@ -29,12 +29,12 @@ impl State {
         requirements: &Requirements,
         now_ms: u64,
     ) -> Option<Unplaced> {
-        let mut groups = self.flows.groups_with_workers(instance);
+        let mut groups = self.flows.grouping().groups_with_workers(instance);
         if instance.completed == 0 && !groups.iter().any(|group| self.group_exists(group)) {
             let (cause, reason) = self.explain_no_group(groups.entry(None), label, requirements);
             return Some(Unplaced { count: instance.on.task_count()?, cause, reason, groups: Vec::new() });
         }
-        let room = self.flows.room_check(instance, requirements.reserve);
+        let room = self.flows.capacity().room_check(instance, requirements.reserve);
         let describe = |group: &Group| {
             let count = group.unclaimed_count();
             if count == 0 || !self.group_exists(group) {
@@ -68,7 +68,7 @@ impl State {
     fn group_exists(&self, group: &Group) -> bool {
         let has_left = |node| self.nodes().node(node).is_none_or(|node| group.instance.group_of(node) != group.value);
         let is_stopping_pin = || {
-            self.flows.data_policy(group.instance) == DataPolicy::Pinned
+            self.flows.apps.data_policy(group.instance) == DataPolicy::Pinned
                 && group.tasks.iter().any(|task| !task.assigned && has_left(task.node))
         };
         group.value.is_some()
@@ -81,7 +81,7 @@ impl State {
             node.desired_state == DesiredNodeState::Ready
                 && requirements.are_met_by(self, node)
                 && !self.has_task(group.instance, node)
-                && !self.flows.is_pinned_to_other_group(group.instance, node)
+                && !self.flows.grouping().is_pinned_to_other_group(group.instance, node)
         };
         group.workers.iter().filter(|node| node.is_disconnected() && is_candidate(node)).count()
     }

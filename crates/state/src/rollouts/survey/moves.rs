@@ -35,15 +35,15 @@ impl<'a> Survey<'a> {
         }
         let (flows, placement) = (&self.state.flows, self.moving_placement()?);
         let tasks =
-            leaving.iter().filter_map(|id| flows.task_at(&self.instance.name, *id).zip(flows.nodes().node(*id)));
+            leaving.iter().filter_map(|id| flows.tasks.at(&self.instance.name, *id).zip(flows.nodes().node(*id)));
         let candidates = tasks.filter(|(task, node)| {
             let is_replaced = !placement.is_compatible(task) || (task.exclusive && !placement.keeps(flows, task, node));
             is_replaced
                 && !self.has_target_work(task.running_spec())
                 && is_up(task)
                 && !node.is_disconnected()
-                && !flows.verdict(task).is_failing()
-                && flows.can_stage(node.id)
+                && !flows.verdicts().of(task).is_failing()
+                && flows.nodes().can_stage(node.id)
                 && placement.is_supported_by(node)
         });
         candidates.min_by_key(|(task, _)| !has_been_sent(task, rollout))

@@ -14,7 +14,7 @@ impl Survey<'_> {
         let flows = &self.state.flows;
         match self.rollout {
             Some(_) if flows.resolver().awaits_secrets(task) => Need::Change,
-            None if flows.must_catch_up_secrets(self.instance, task, node) => Need::Change,
+            None if flows.legacy().must_catch_up_secrets(self.instance, task, node) => Need::Change,
             _ if self.turn(task).is_some() => Need::Sent,
             _ if self.waves.is_none() && secrets_revision(task).is_some() => Need::Sent,
             _ => Need::Nothing,
@@ -29,7 +29,7 @@ impl Survey<'_> {
         if !self.is_changing_spec(task, since) || self.is_revoking() || attempt.baseline == Baseline::Failing {
             return stage;
         }
-        match (stage, self.state.flows.verdict(task)) {
+        match (stage, self.state.flows.verdicts().of(task)) {
             // Either change may be to blame. The wave waits, so that a rollback of the version can clear the new value.
             (Stage::Failed(_), _) if attempt.until_deadline(Stage::Verifying, timers).is_active() => Stage::Verifying,
             (Stage::Skipped(Skip::Offline), Verdict::Failed(fault)) if !task.has_secrets_in_transit() => {
@@ -43,7 +43,9 @@ impl Survey<'_> {
         match need {
             Need::Sent => Position::InWave,
             // Only the waves of the revocation itself may delay the end of an erased value.
-            Need::Change if !self.is_revoking() && self.state.flows.has_erased_secret(task) => Position::Exempt,
+            Need::Change if !self.is_revoking() && self.state.flows.resolver().has_erased_secret(task) => {
+                Position::Exempt
+            }
             // A hand-run project does not use the values.
             Need::Change if task.is_hand_run() => Position::Exempt,
             _ => Position::Eligible,
@@ -52,8 +54,8 @@ impl Survey<'_> {
 
     pub(super) fn is_catching_up_secrets(&self, task: &Task, node: &Node) -> bool {
         let flows = &self.state.flows;
-        flows.must_catch_up_secrets(self.instance, task, node)
-            && flows.halted_rollout(self.instance, Track::Secrets).is_none()
+        flows.legacy().must_catch_up_secrets(self.instance, task, node)
+            && flows.catch_ups().halted_rollout(self.instance, Track::Secrets).is_none()
     }
 
     fn is_revoking(&self) -> bool {

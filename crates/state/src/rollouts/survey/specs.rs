@@ -36,7 +36,7 @@ impl Survey<'_> {
             Need::Sent if !terms::is_pending(task) || !task.waits_for_wave() => Position::InWave,
             Need::Sent if task.terms().uses_window && !is_due => Position::BeforeWindow,
             Need::Change if terms::uses_window(flows, self.instance, task, self.to) => {
-                let is_new = task.status.is_none() && flows.is_on_its_way(task);
+                let is_new = task.status.is_none() && flows.deployments().is_on_its_way(task);
                 if is_new { Position::Deferred } else { Position::BeforeWindow }
             }
             // The new version may need the new values.
@@ -70,13 +70,13 @@ impl Survey<'_> {
             .is_some_and(|turn| !rollout.is_retry || turn.result != Some(TurnResult::Passed));
         let is_target_new = !self.has_target_work(self.instance.spec());
         let is_unproven = || {
-            let has_failed = self.state.flows.verdict(task).fault().is_some();
+            let has_failed = self.state.flows.verdicts().of(task).fault().is_some();
             let is_starting = task.state() == TaskState::Starting && !task.is_on_schedule();
             (has_failed || is_starting) && !is_kept_since(task, rollout.first_revision)
         };
         let keeps_process = || {
             task.runs_desired_spec()
-                && !self.state.flows.process_differs_on(self.instance, task.node, task.spec(), self.to)
+                && !self.state.flows.specs().process_differs_on(self.instance, task.node, task.spec(), self.to)
         };
         let is_refused = rollout.is_retry && task.has_newer_data();
         if rollout.is_rollback && (task.is_hand_run() || task.is_adopting()) {
@@ -147,14 +147,15 @@ impl Survey<'_> {
             && task.runs_desired_spec()
             && !is_kept_since(task, task.attempt().max(rollout.first_revision))
             && secrets_revision(task).is_none_or(|revision| revision <= task.attempt());
-        let has_stragglers = || self.state.flows.stragglers(self.instance).any(|(_, node)| !node.is_disconnected());
+        let has_stragglers =
+            || self.state.flows.catch_ups().stragglers(self.instance).any(|(_, node)| !node.is_disconnected());
         if !has_passed
             || !is_own_process
             || (self.rollout.is_none() && !self.has_stragglers.get_or_init(has_stragglers))
         {
             return false;
         }
-        let verdict = self.state.flows.verdict(task);
+        let verdict = self.state.flows.verdicts().of(task);
         let is_failing =
             if self.instance.uses_window(rollout) { verdict.is_persistent() } else { verdict.is_failing() };
         is_failing
@@ -165,6 +166,6 @@ impl Survey<'_> {
     pub(super) fn has_target_work(&self, number: u32) -> bool {
         let Self { state, instance, to, .. } = *self;
         number == to
-            || !state.flows.work_differs(instance, &instance.specification(number), &instance.specification(to))
+            || !state.flows.specs().work_differs(instance, &instance.specification(number), &instance.specification(to))
     }
 }

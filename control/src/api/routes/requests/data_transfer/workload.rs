@@ -63,7 +63,7 @@ impl WorkloadLookup<'_> {
     pub(super) async fn resolve(&self, name: &str, requested: Option<&str>) -> Result<Workload, Problem> {
         if let Some(app) = name.strip_suffix("/requests") {
             check_name("app", app).map_err(Problem::invalid)?;
-            let is_deployed = self.view.flows().app(app).is_some();
+            let is_deployed = self.view.flows().apps().get(app).is_some();
             return Ok(Workload { app: app.to_owned(), is_deployed, ..Workload::default() });
         }
         check_name("instance", name).map_err(Problem::invalid)?;
@@ -92,10 +92,10 @@ impl WorkloadLookup<'_> {
 
     /// Finds a started instance. A site's view lacks one that has no task there yet, as on a machine's replacement.
     fn instance(&self, name: &str) -> Option<&Instance> {
-        let instance = self.state.flows().instance(name)?;
+        let instance = self.state.flows().instances().get(name)?;
         let selects_worker = Selector::parse_trusted(&instance.selector)
             .is_ok_and(|selector| self.state.nodes().select(&selector).iter().any(|node| node.id == self.worker.id));
-        (selects_worker || self.view.flows().instance(name).is_some()).then_some(instance)
+        (selects_worker || self.view.flows().instances().get(name).is_some()).then_some(instance)
     }
 
     /// Returns the apps that have data of the instance on this worker, or else on record for any visible worker.
@@ -111,8 +111,11 @@ impl WorkloadLookup<'_> {
         let mut apps: BTreeSet<_> =
             copies.into_iter().filter(|copy| copy.instance == instance).map(|copy| copy.app).collect();
         if apps.is_empty() {
-            let recorded =
-                self.view.nodes().workers().flat_map(|worker| self.state.flows().apps_with_data(instance, worker.id));
+            let recorded = self
+                .view
+                .nodes()
+                .workers()
+                .flat_map(|worker| self.state.flows().data().apps_with_data(instance, worker.id));
             apps.extend(recorded.map(str::to_owned));
         }
         Ok(apps)
@@ -122,8 +125,11 @@ impl WorkloadLookup<'_> {
 /// Reads the settings of a flow, by default in the newest version. Without `flow`, all flows must have the same user.
 fn describe(state: &State, app: &str, version: Option<u32>, flow: Option<&str>) -> Result<Workload, Problem> {
     let mut workload = Workload { app: app.to_owned(), ..Workload::default() };
-    let deployed =
-        state.flows().app(app).and_then(|app| version.and_then(|number| app.versions.get(&number)).or(app.newest()));
+    let deployed = state
+        .flows()
+        .apps()
+        .get(app)
+        .and_then(|app| version.and_then(|number| app.versions.get(&number)).or(app.newest()));
     let Some(deployed) = deployed else { return Ok(workload) };
     let mut flows = deployed.manifest.flows.iter().filter(|(name, _)| flow.is_none_or(|flow| flow == *name));
     let Some((_, first)) = flows.next() else {

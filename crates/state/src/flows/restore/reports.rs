@@ -1,0 +1,88 @@
+//! Decides which reported tasks a restored cluster believes in.
+
+use crate::flows::Flows;
+use crate::flows::options::Distribution;
+use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::restore::instance_of;
+use crate::flows::tables::{Instances, Tasks};
+use crate::nodes::Nodes;
+use crate::nodes::selector::Selector;
+use longshore_wire::NodeId;
+use longshore_wire::adoption::AdoptionStage;
+use longshore_wire::task::{DesiredNodeState, NodeState, TaskStatus};
+
+/// Maximum number of instances for which runs from after a restored snapshot are tracked. The names come from workers,
+/// so the map must be bounded.
+const MAX_TRACKED_INSTANCES: usize = 4096;
+
+/// Recognizes the tasks that workers report from after a restored snapshot.
+#[derive(Clone, Copy)]
+pub struct RestoredTasks<'a> {
+    nodes: &'a Nodes,
+    instances: &'a Instances,
+    tasks: &'a Tasks,
+}
+
+impl<'a> RestoredTasks<'a> {
+    /// The instance that would adopt this reported task, that is, accept it as already running after a restore.
+    pub(crate) fn adopting_instance(self, worker: NodeId, status: &TaskStatus) -> Option<&'a Instance> {
+        let instance = self
+            .instances
+            .get(instance_of(&status.task))
+            .filter(|instance| instance.desired_state != DesiredInstanceState::Stopped)?;
+        // An older assignment that has no record was removed before the snapshot.
+        let is_newer = status.revision > instance.adopt_after? && status.revision <= self.nodes.last_revision;
+        let is_adoptable = match self.tasks.at(&instance.name, worker) {
+            Some(task) => task.unconfirmed && task.should_run() && (is_newer || task.may_run(status.revision)),
+            None => {
+                is_newer && self.nodes.node(worker).is_some_and(|node| instance.is_adopting(instance.group_of(node)))
+            }
+        };
+        (is_adoptable && self.may_have_run(worker, &instance.name)).then_some(instance)
+    }
+
+    /// Whether to believe a worker that it ran an instance before a restore. In strict mode it needs a task or a matching
+    /// selector, or it could obtain any flow and its secrets by reporting it.
+    pub(crate) fn may_have_run(self, worker: NodeId, name: &str) -> bool {
+        let (Some(instance), Some(node)) = (self.instances.get(name), self.nodes.node(worker)) else { return true };
+        let matches = |text: &str| Selector::parse_for_flow(text).is_ok_and(|it| it.matches(node, NodeState::Ready));
+        !self.nodes.is_strict() || self.tasks.at(name, worker).is_some() || matches(&instance.selector)
+    }
+
+    /// Whether the status is of a run that started between a snapshot and its restore, and is newer than any such run
+    /// reported so far.
+    pub(crate) fn is_later_run(self, worker: NodeId, status: &TaskStatus) -> bool {
+        let Some(lost) = self.nodes.cluster().and_then(|cluster| cluster.lost_history.as_ref()) else { return false };
+        let name = instance_of(&status.task);
+        lost.revisions.contains(&status.revision)
+            && self.may_have_run(worker, name)
+            && self.instances.get(name).is_none_or(|instance| instance.on != Distribution::All)
+            && lost
+                .newest
+                .get(self.run_key(status))
+                .map_or(lost.newest.len() < MAX_TRACKED_INSTANCES, |last| last.revision < status.revision)
+    }
+
+    /// The key under which runs are compared. The tasks of `--on one` replace each other, so they share the instance's
+    /// key. Other tasks run concurrently, and are keyed by task id.
+    pub(crate) fn run_key<'b>(self, status: &'b TaskStatus) -> &'b str {
+        let name = instance_of(&status.task);
+        if self.instances.get(name).is_none_or(Instance::is_singleton) { name } else { status.task.as_str() }
+    }
+
+    /// Whether a reported task has adopted a project, and has no record because of a restore. It keeps running until its
+    /// instance has a task on that worker again, or the worker is drained.
+    pub fn is_unmanaged(self, worker: NodeId, status: &TaskStatus) -> bool {
+        let stage = status.deployment.as_ref().and_then(|reported| reported.adoption);
+        stage.is_some_and(|stage| stage != AdoptionStage::HandRun)
+            && self.nodes.is_lost_revision(status.revision)
+            && self.tasks.at(instance_of(&status.task), worker).is_none()
+            && self.nodes.node(worker).is_some_and(|node| node.desired_state != DesiredNodeState::Drained)
+    }
+}
+
+impl Flows {
+    pub const fn restored_tasks(&self) -> RestoredTasks<'_> {
+        RestoredTasks { nodes: self.nodes(), instances: &self.instances, tasks: &self.tasks }
+    }
+}
