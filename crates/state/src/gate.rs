@@ -188,7 +188,7 @@ impl<'a> Gate<'a> {
             turn.zip(waves).is_some_and(|(turn, waves)| turn.rollout == waves.revision)
         };
         // A catch-up that was released before the next rollout began still switches.
-        let is_about_to_switch = task.turn.is_some_and(|turn| turn.result.is_none())
+        let is_about_to_switch = task.turns.spec.is_some_and(|turn| turn.result.is_none())
             && task.is_before_switch()
             && (matches!(task.phase(), Some(Phase::Downloading | Phase::Preparing))
                 || self.state.flows.deployments().is_on_its_way(task));
@@ -235,7 +235,7 @@ pub(crate) fn is_up(task: &Task) -> bool {
 fn is_in_run(task: &Task) -> bool {
     match task.status.as_ref().filter(|status| status.schedule.is_some()).map(|status| status.state) {
         Some(TaskState::Starting | TaskState::Running) => true,
-        Some(TaskState::Scheduled) => task.run_request > 0,
+        Some(TaskState::Scheduled) => task.runs.request > 0,
         _ => false,
     }
 }

@@ -166,7 +166,7 @@ impl State {
             for node in self.flows.tasks.of_instance(&instance.name).map(|task| task.node) {
                 settled.flows.tasks.modify(&instance.name, node, |task| {
                     task.set_spec(&target, to);
-                    task.previous_secrets.clear();
+                    task.secrets.previous.clear();
                 });
             }
             settled.plan_placement(target, plan);

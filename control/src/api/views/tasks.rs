@@ -150,7 +150,7 @@ fn describe_schedule(state: &State, task: &Task) -> Option<TaskSchedule> {
         cron: schedule.cron.clone(),
         time_zone: schedule.time_zone.clone(),
         next_run: if task.current_status().is_some() { status.next_ms } else { None },
-        requested: task.run_request != 0,
+        requested: task.runs.request != 0,
         runs: status.runs,
         failures: status.failures,
         last_runs: status.results.into_iter().map(run).collect(),

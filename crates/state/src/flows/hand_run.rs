@@ -77,7 +77,7 @@ impl Flows {
         if task.is_hand_run() {
             // A wave that has added or changed the task has not asked the gate about this project.
             let is_undone = task.phase() == Some(Phase::RolledBack);
-            task.turn.take_if(|turn| turn.result.is_none() && !is_undone);
+            task.turns.spec.take_if(|turn| turn.result.is_none() && !is_undone);
             let record = task.reissue(task.revision);
             (record.previous_spec, record.wave_wait) = (HAND_RUN_SPEC, WaveWait::Always);
             if self

@@ -49,7 +49,7 @@ impl<'a> Overdue<'a> {
             since_ms: success_ms.saturating_add(limit_ms),
         };
         let mut runs =
-            Vec::from_iter(tasks.map(|task| run(Some(task), None, task.success_ms.max(instance.started_ms))));
+            Vec::from_iter(tasks.map(|task| run(Some(task), None, task.runs.success_ms.max(instance.started_ms))));
         if runs.is_empty() {
             let oldest_ms = instance.vacant_success_ms.values().copied().min();
             runs.push(run(None, None, oldest_ms.unwrap_or(instance.started_ms)));
@@ -69,15 +69,15 @@ impl<'a> Overdue<'a> {
         }
         let history = status.and_then(|status| status.schedule.as_ref());
         match history.and_then(newest_success) {
-            Some((run, age_ms)) if run.started_ms != task.successful_run_ms => {
+            Some((run, age_ms)) if run.started_ms != task.runs.successful_run_ms => {
                 let latest_ms = now_ms.saturating_sub(age_ms);
-                task.success_ms = match task.successful_run_ms {
+                task.runs.success_ms = match task.runs.successful_run_ms {
                     0 => latest_ms,
-                    previous_ms => latest_ms.min(cluster_time(end_ms(run), previous_ms, task.success_ms)),
+                    previous_ms => latest_ms.min(cluster_time(end_ms(run), previous_ms, task.runs.success_ms)),
                 };
-                task.successful_run_ms = run.started_ms;
+                task.runs.successful_run_ms = run.started_ms;
             }
-            _ if task.success_ms == 0 => task.success_ms = now_ms,
+            _ if task.runs.success_ms == 0 => task.runs.success_ms = now_ms,
             _ => (),
         }
     }
@@ -123,7 +123,7 @@ impl Flows {
             return;
         };
         let group = task.group.to_string();
-        task.success_ms = instance.vacant_success_ms.get(&group).copied().unwrap_or(now_ms);
+        task.runs.success_ms = instance.vacant_success_ms.get(&group).copied().unwrap_or(now_ms);
         if instance.vacant_success_ms.contains_key(&group) {
             self.instances.modify(&task.instance, |instance| {
                 instance.vacant_success_ms.remove(&group);
@@ -134,11 +134,14 @@ impl Flows {
     /// Retains the last success of a task that is being removed, if another task is to take its place.
     pub(crate) fn retain_success(&mut self, name: &str, worker: NodeId) {
         let Some((instance, task)) = self.instances.get(name).zip(self.tasks.at(name, worker)) else { return };
-        if task.success_ms == 0 || task.revision < instance.revision || self.apps.overdue_limit_ms(instance).is_none() {
+        if task.runs.success_ms == 0
+            || task.revision < instance.revision
+            || self.apps.overdue_limit_ms(instance).is_none()
+        {
             return;
         }
         if task.exclusive || self.tasks.of_instance(name).nth(1).is_none() {
-            let (group, time_ms) = (task.group.to_string(), task.success_ms);
+            let (group, time_ms) = (task.group.to_string(), task.runs.success_ms);
             self.instances.modify(name, |instance| {
                 let oldest_ms = instance.vacant_success_ms.entry(group).or_insert(time_ms);
                 *oldest_ms = time_ms.min(*oldest_ms);

@@ -71,7 +71,7 @@ impl Flows {
         task.assigned |= status.as_ref().is_some_and(|status| self.ended_jobs().must_reinstate(&task, status));
         self.overdue().track_success(&mut task, status.as_ref(), now_ms);
         if self.level() >= PROBLEMS {
-            task.track_stability(status.as_ref(), now_ms);
+            task.stability.track(task.status.as_ref(), status.as_ref(), now_ms);
         }
         let failure = if self.nodes().has_legacy_rollouts() {
             task.apply_status(status);

@@ -17,6 +17,24 @@ use serde::{Deserialize, Serialize};
 /// clock would block all earlier runs.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
+/// What the cluster remembers of the runs of a scheduled task.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduledRuns {
+    /// The revision at which an operator requested an unscheduled run; 0 once that run has finished.
+    #[serde(rename = "run_request", default, skip_serializing_if = "is_default")]
+    pub request: u64,
+    /// The last tick that the task was granted, in Unix milliseconds; 0 if none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) claimed_tick_ms: u64,
+    /// When a scheduled run last succeeded, or else when the first one was expected. In Unix
+    /// milliseconds by the cluster's clock.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) success_ms: u64,
+    /// The start of that run by the worker's clock, which only identifies it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) successful_run_ms: u64,
+}
+
 /// The newest scheduled run (tick) of an instance that has been claimed, and the workers that have claimed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TickClaims {
@@ -70,7 +88,7 @@ impl Task {
     /// Whether a scheduled run was in progress at the last report, or a granted tick has no result.
     pub(crate) fn has_unfinished_run(&self) -> bool {
         let Some((status, schedule)) = self.status.as_ref().zip(self.schedule_status()) else {
-            return self.status.is_none() && self.claimed_tick_ms > 0;
+            return self.status.is_none() && self.runs.claimed_tick_ms > 0;
         };
         // A run also claims the ticks that it skips.
         let handled_ms = schedule
@@ -80,7 +98,7 @@ impl Task {
         match status.state {
             TaskState::Starting | TaskState::Running | TaskState::Stopping => true,
             TaskState::Paused => false,
-            _ => self.claimed_tick_ms > handled_ms,
+            _ => self.runs.claimed_tick_ms > handled_ms,
         }
     }
 
@@ -129,7 +147,7 @@ impl Flows {
         let new_revision = self.next_revision(ctx);
         for node in nodes {
             self.tasks.modify(name, node, |task| {
-                task.run_request = new_revision;
+                task.runs.request = new_revision;
                 task.update = new_revision;
             });
         }
@@ -200,7 +218,7 @@ impl Flows {
         self.instances
             .modify(&name, |instance| instance.claims = TickClaims { tick_ms: shared_ms, holders, valid_from_ms });
         if self.level() >= INCIDENTS {
-            self.tasks.modify(&name, node, |task| task.claimed_tick_ms = *tick_ms);
+            self.tasks.modify(&name, node, |task| task.runs.claimed_tick_ms = *tick_ms);
         }
         Ok(Reply::Done)
     }

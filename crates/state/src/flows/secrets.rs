@@ -7,6 +7,7 @@ mod rollout;
 
 pub use exposure::ExposedSecret;
 pub use resolver::{OutdatedSecret, SecretResolver};
+pub(crate) use rollout::HeldSecrets;
 pub use rollout::{SecretRollout, SecretRolloutKind};
 
 use crate::flows::Flows;
@@ -71,7 +72,7 @@ impl Flows {
         let in_use = self
             .tasks
             .iter()
-            .map(|task| &task.previous_secrets)
+            .map(|task| &task.secrets.previous)
             .chain(of_stopped)
             .flat_map(|it| it.values().copied())
             .collect();

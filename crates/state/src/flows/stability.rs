@@ -11,9 +11,19 @@ use serde::{Deserialize, Serialize};
 /// A run that lasts longer ends a series of crashes.
 const MAX_CRASH_INTERVAL_MS: u64 = 240_000;
 
+/// What follows from a task's successive reports.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stability {
+    /// See [`Task::down_since_ms`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    down_since_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    crashes: Option<Crashes>,
+}
+
 /// A series of crashes that are so far apart that the worker has taken each run for stable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Crashes {
+struct Crashes {
     count: u32,
     /// In Unix milliseconds by the cluster's clock.
     last_ms: u64,
@@ -22,29 +32,31 @@ pub(crate) struct Crashes {
 impl Task {
     /// Whether the task keeps crashing, although it works for a minute or more in between.
     pub fn is_in_slow_crash_loop(&self, now_ms: u64) -> bool {
-        self.crashes.is_some_and(|it| it.count >= CRASH_LOOP_FAILURES && it.is_current(now_ms))
+        self.stability.crashes.is_some_and(|it| it.count >= CRASH_LOOP_FAILURES && it.is_current(now_ms))
     }
 
     /// Since when the task has been trying to start, in Unix milliseconds by the cluster's clock.
     pub fn down_since_ms(&self) -> Option<u64> {
-        self.down_since_ms.filter(|_| self.status.as_ref().is_some_and(is_trying))
-    }
-
-    /// Call this before `new` replaces the task's status.
-    pub(super) fn track_stability(&mut self, new: Option<&TaskStatus>, now_ms: u64) {
-        self.track_downtime(new, now_ms);
-        self.track_crashes(new, now_ms);
+        self.stability.down_since_ms.filter(|_| self.status.as_ref().is_some_and(is_trying))
     }
 
     /// Records a recovery from failed secret values, so that a later fault is not blamed on them.
     pub(super) fn track_recovery(&mut self, works: bool, now_ms: u64) {
-        if let Some(turn) = self.secret_turn.as_mut().filter(|turn| turn.result == Some(TurnResult::Failed)) {
+        if let Some(turn) = self.turns.secrets.as_mut().filter(|turn| turn.result == Some(TurnResult::Failed)) {
             turn.recovered_ms = recovery_after(turn.recovered_ms, works, now_ms);
         }
     }
+}
 
-    fn track_crashes(&mut self, new: Option<&TaskStatus>, now_ms: u64) {
-        let reports = self.status.as_ref().zip(new);
+impl Stability {
+    /// Follows a task whose status changes from `old` to `new`.
+    pub(super) fn track(&mut self, old: Option<&TaskStatus>, new: Option<&TaskStatus>, now_ms: u64) {
+        self.track_downtime(old, new, now_ms);
+        self.track_crashes(old, new, now_ms);
+    }
+
+    fn track_crashes(&mut self, old: Option<&TaskStatus>, new: Option<&TaskStatus>, now_ms: u64) {
+        let reports = old.zip(new);
         let Some((old, new)) = reports.filter(|(old, new)| old.started_revision() == new.started_revision()) else {
             self.crashes = None;
             return;
@@ -54,8 +66,8 @@ impl Task {
         }
     }
 
-    fn track_downtime(&mut self, new: Option<&TaskStatus>, now_ms: u64) {
-        let is_same_outage = self.status.as_ref().zip(new).is_some_and(|(old, new)| {
+    fn track_downtime(&mut self, old: Option<&TaskStatus>, new: Option<&TaskStatus>, now_ms: u64) {
+        let is_same_outage = old.zip(new).is_some_and(|(old, new)| {
             let was_brief_run =
                 old.state == TaskState::Running && new.since_ms.abs_diff(old.since_ms) < MIN_READY_TIME_MS;
             is_trying(old) || old.state == TaskState::Stopping || was_brief_run

@@ -21,7 +21,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoppedTask {
     pub(crate) spec: u32,
-    /// See [`Task::previous_secrets`]. Set if the newer values have failed elsewhere.
+    /// See [`HeldSecrets::previous`](crate::flows::secrets::HeldSecrets::previous). Set if the newer values have failed elsewhere.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) secrets: BTreeMap<String, u64>,
 }

@@ -9,7 +9,10 @@ use crate::flows::deployments::{CatchUp, DeploymentRecord};
 use crate::flows::groups::with_group;
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
-use crate::flows::rollout::Turn;
+use crate::flows::rollout::Turns;
+use crate::flows::schedules::ScheduledRuns;
+use crate::flows::secrets::HeldSecrets;
+use crate::flows::stability::Stability;
 use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::deployment::{Phase, WaveWait};
@@ -20,6 +23,19 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// One copy of an instance on one worker. A task can outlive its instance, whose name is reusable immediately.
+///
+/// The order of the fields is that of the stored bytes. These write them:
+///
+/// | writer | fields |
+/// |---|---|
+/// | the placer | `id`, `instance`, `app`, `node`, the groups, `assigned`, `exclusive`, the lease, the partitions, `data_note` |
+/// | rollout plans | `version`, `spec`, `deployment`, `turns` |
+/// | secret rollouts | `secrets` |
+/// | operators and restores | `stop`, `unconfirmed` |
+/// | schedules | `runs` |
+/// | the worker's reports | `status`, `stability`, `has_been_healthy`, `delivery` |
+/// | the worker's owner | `start_error` |
+/// | every change that the worker must hear of | `revision`, `oldest_revision`, `update` |
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
     pub id: TaskId,
@@ -48,19 +64,8 @@ pub struct Task {
     /// A counter of changes that need no restart. It increases when the task is paused or resumed, and when its
     /// partitions change.
     pub(crate) update: u64,
-    /// The revision at which an operator requested an unscheduled run; 0 once that run has finished.
-    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
-    pub run_request: u64,
-    /// The last tick that the task was granted, in Unix milliseconds; 0 if none.
-    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
-    pub(crate) claimed_tick_ms: u64,
-    /// When a scheduled run last succeeded, or else when the first one was expected. In Unix
-    /// milliseconds by the cluster's clock.
-    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
-    pub(crate) success_ms: u64,
-    /// The start of that run by the worker's clock, which only identifies it.
-    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
-    pub(crate) successful_run_ms: u64,
+    #[serde(flatten)]
+    pub runs: ScheduledRuns,
     /// Whether the task belongs on this worker. An unassigned task's record remains until its process has exited.
     pub assigned: bool,
     /// Whether the task's work must never run on another worker at the same time.
@@ -83,11 +88,8 @@ pub struct Task {
     pub(crate) revoked: BTreeMap<u32, RevokedPartition>,
     /// The last reported status, which may belong to an older revision.
     pub(crate) status: Option<TaskStatus>,
-    /// See [`Task::down_since_ms`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) down_since_ms: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) crashes: Option<super::stability::Crashes>,
+    #[serde(flatten)]
+    pub(crate) stability: Stability,
     /// Why the control node that manages the task's worker could not start the task there.
     #[serde(rename = "problem")]
     pub start_error: Option<StatusMessage>,
@@ -98,21 +100,13 @@ pub struct Task {
     /// revision first increases without a restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) deployment: Option<Box<DeploymentRecord>>,
-    /// The task's turn in the last rollout of a specification that included it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) turn: Option<Turn>,
-    /// The same for rollouts of secret values.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) secret_turn: Option<Turn>,
+    #[serde(flatten)]
+    pub(crate) turns: Turns,
     /// For a worker that sends no verdict: whether an earlier run of this attempt was ready for long enough.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_been_healthy: bool,
-    /// The version of each changed secret that the task keeps until its wave, by declared name.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) previous_secrets: BTreeMap<String, u64>,
-    /// After a restore: the version of each secret of which the worker has a newer value than the cluster.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) lost_secrets: BTreeMap<String, u64>,
+    #[serde(flatten)]
+    pub(crate) secrets: HeldSecrets,
     /// Set once the task has lost events, and while it has a backlog or an announced blockage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) delivery: Option<Box<TaskDelivery>>,
@@ -153,10 +147,7 @@ impl Task {
             revision,
             oldest_revision: revision,
             update: 0,
-            run_request: 0,
-            claimed_tick_ms: 0,
-            success_ms: 0,
-            successful_run_ms: 0,
+            runs: ScheduledRuns::default(),
             assigned: true,
             exclusive: instance.on != Distribution::All,
             leased: instance.when_lost == WhenLost::Replace,
@@ -169,13 +160,10 @@ impl Task {
             start_error: None,
             data_note: None,
             deployment: None,
-            turn: None,
-            secret_turn: None,
+            turns: Turns::default(),
             has_been_healthy: false,
-            down_since_ms: None,
-            crashes: None,
-            previous_secrets: BTreeMap::new(),
-            lost_secrets: BTreeMap::new(),
+            stability: Stability::default(),
+            secrets: HeldSecrets::default(),
             delivery: None,
         }
     }
@@ -279,8 +267,8 @@ impl Task {
                 self.partitions.retain(|_, fence| *fence <= status.update);
                 self.revoked.clear();
             }
-            if status.schedule.as_ref().is_some_and(|schedule| schedule.run_request >= self.run_request) {
-                self.run_request = 0;
+            if status.schedule.as_ref().is_some_and(|schedule| schedule.run_request >= self.runs.request) {
+                self.runs.request = 0;
             }
             if matches!(status.state, TaskState::Running | TaskState::Scheduled) || status.state.is_final() {
                 // A process that outlives a deployment still writes under the revision that it was started for.
@@ -366,11 +354,10 @@ impl Flows {
         self.tasks.modify(instance, node, |task| {
             task.stop = Some(StopState::Done);
             task.clear_status();
-            task.run_request = 0;
-            task.claimed_tick_ms = 0;
+            task.runs.request = 0;
+            task.runs.claimed_tick_ms = 0;
             task.partitions.clear();
-            task.previous_secrets.clear();
-            task.lost_secrets.clear();
+            task.secrets = HeldSecrets::default();
             task.revoked.clear();
         });
     }
@@ -398,5 +385,30 @@ impl Flows {
         self.retain_losses(instance, node);
         self.retain_success(instance, node);
         self.tasks.remove(instance, node);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The groups of fields are flattened, and must leave the bytes of release 0.8.0 as they are.
+    #[test]
+    fn groups_of_fields_are_stored_flat_and_in_order() {
+        let turn = r#"{"rollout":9,"baseline":"working","result":null}"#;
+        let stored = format!(
+            r#"{{"id":"a-1","instance":"a","app":"a","version":1,"node":"{}","revision":3,"oldest":2,"update":0,
+            "run_request":4,"claimed_tick_ms":5,"success_ms":6,"successful_run_ms":7,"assigned":true,"exclusive":false,
+            "leased":false,"stop":null,"partitions":{{"1":3}},"leaving":{{}},"status":null,"down_since_ms":8,
+            "crashes":{{"count":1,"last_ms":8}},"problem":null,"turn":{turn},"secret_turn":{turn},
+            "has_been_healthy":true,"previous_secrets":{{"key":10}},"lost_secrets":{{"key":11}}}}"#,
+            NodeId::from_u128(1)
+        );
+        let stored: String = stored.split_whitespace().collect();
+        let task: Task = serde_json::from_str(&stored).unwrap();
+        assert_eq!(serde_json::to_string(&task).unwrap(), stored);
+        let bytes = longshore_wire::encode(&task);
+        assert_eq!(bytes[..3], [0xde, 0, 27], "a map of 27 entries");
+        assert_eq!(longshore_wire::decode::<Task>(&bytes).unwrap(), task);
     }
 }

@@ -40,7 +40,7 @@ impl Verdicts<'_> {
 
     /// Whether a task works with its newest secret values, or has had a stable run since it failed with them.
     pub fn has_worked_with_secrets(self, task: &Task) -> bool {
-        self.works_with_secrets(task) || task.secret_turn.is_some_and(|turn| turn.recovered_ms.is_some())
+        self.works_with_secrets(task) || task.turns.secrets.is_some_and(|turn| turn.recovered_ms.is_some())
     }
 
     pub(crate) fn works_with_secrets(self, task: &Task) -> bool {

@@ -202,7 +202,7 @@ impl Draft {
         let can_recover =
             self.state.level() >= GATE && track == Track::Spec && instance.active_rollout(track).is_none();
         let steps = results.into_iter().map(|(worker, result)| {
-            let earlier = self.state.flows.tasks.at(&instance.name, worker).and_then(|task| task.turn?.result);
+            let earlier = self.state.flows.tasks.at(&instance.name, worker).and_then(|task| task.turns.spec?.result);
             let is_relapse = can_recover && result == TurnResult::Failed && earlier == Some(TurnResult::Passed);
             (worker, TaskStep::Record(track, if is_relapse { TurnResult::Relapsed } else { result }))
         });
@@ -370,14 +370,14 @@ pub(super) fn has_work(state: &State, instance: &Instance, track: Track) -> bool
         _ if has_open_turn(task) && is_connected(task) => true,
         Track::Spec if terms::is_pending(task) || has_recovered(state, instance, task) => true,
         Track::Spec => task.spec() != instance.spec() && is_connected(task) && !is_frozen(task),
-        Track::Secrets => !task.previous_secrets.is_empty() && is_connected(task),
+        Track::Secrets => !task.secrets.previous.is_empty() && is_connected(task),
     };
     instance.active_rollout(track).is_some() || state.flows.tasks.of_instance(&instance.name).any(is_behind)
 }
 
 /// The result with which a task counts in the current catch-up.
 fn catch_up_result(state: &State, instance: &Instance, task: &Task) -> Option<TurnResult> {
-    let (turn, missed) = task.turn.zip(state.flows.catch_ups().missed_rollout(instance, Track::Spec))?;
+    let (turn, missed) = task.turns.spec.zip(state.flows.catch_ups().missed_rollout(instance, Track::Spec))?;
     let counts = task.should_run() && instance.active_rollout(Track::Spec).is_none() && missed.revision == turn.rollout;
     turn.result.filter(|_| counts)
 }
@@ -395,7 +395,7 @@ fn has_recovered(state: &State, instance: &Instance, task: &Task) -> bool {
 fn is_prepared_after_failure(state: &State, instance: &Instance, task: &Task) -> bool {
     // `task restart` also stages a change again that has run and failed.
     let was_restarted =
-        task.turn.zip(task.deployment.as_ref()).is_some_and(|(turn, it)| it.restart_revision > turn.rollout);
+        task.turns.spec.zip(task.deployment.as_ref()).is_some_and(|(turn, it)| it.restart_revision > turn.rollout);
     state.level() >= GATE
         && catch_up_result(state, instance, task) == Some(TurnResult::Failed)
         && task.spec() == instance.spec()
@@ -418,7 +418,7 @@ fn is_resuming(state: &State, instance: &Instance, timers: &mut Timers) -> bool 
             || stopping.any(|task| state.nodes().node(task.node).is_some_and(|node| !node.is_disconnected()))
     };
     let is_starting = state.flows.placed_tasks(instance).any(|(task, node)| {
-        task.turn.is_none()
+        task.turns.spec.is_none()
             && !node.is_disconnected()
             && !is_up(task)
             && state.flows.verdicts().of(task) == Verdict::Pending

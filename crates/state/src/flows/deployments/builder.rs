@@ -54,7 +54,7 @@ impl Deployments<'_> {
             runtime: app.manifest.runtime_of(flow).clone(),
             settings: TaskSettings { data_from, ..flow.settings.clone() },
             args: fill_args(&spec.args, flow),
-            run_request: task.run_request,
+            run_request: task.runs.request,
             secrets: self.resolver.task_secrets(task),
             data: DataSpec {
                 policy,

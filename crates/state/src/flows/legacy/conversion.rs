@@ -20,11 +20,11 @@ impl LegacyCommands<'_> {
             let secret_rollout = secret_rollout.filter(|rollout| rollout.state != RolloutState::Complete);
             let mut has_had_tasks = false;
             for mut task in self.flows.tasks.of_instance(&instance.name).cloned().collect::<Vec<_>>() {
-                task.turn = instance.unfinished_rollout().and_then(|rollout| turn(&instance, rollout, &task));
-                task.secret_turn = secret_rollout.and_then(|rollout| secret_turn(rollout, &task));
+                task.turns.spec = instance.unfinished_rollout().and_then(|rollout| turn(&instance, rollout, &task));
+                task.turns.secrets = secret_rollout.and_then(|rollout| secret_turn(rollout, &task));
                 task.has_been_healthy = matches!(task.state(), TaskState::Running | TaskState::Complete)
-                    && task.turn.is_none_or(|turn| turn.result == Some(TurnResult::Passed));
-                if task.turn.is_some() {
+                    && task.turns.spec.is_none_or(|turn| turn.result == Some(TurnResult::Passed));
+                if task.turns.spec.is_some() {
                     // Its worker must learn the new fields of the specification.
                     task.update = update;
                     has_had_tasks = true;

@@ -167,10 +167,10 @@ impl Flows {
             TaskStep::Enroll(track, baseline) => {
                 let rollout = self.with_waves(instance, track)?;
                 rollout.has_had_tasks = true;
-                *task.turn_mut(track) = Some(Turn::new(rollout.revision, baseline, None));
+                *task.turns.get_mut(track) = Some(Turn::new(rollout.revision, baseline, None));
             }
             TaskStep::Reopen => {
-                ensure(task.turn.take().is_some_and(|turn| turn.result == Some(TurnResult::Failed)))?;
+                ensure(task.turns.spec.take().is_some_and(|turn| turn.result == Some(TurnResult::Failed)))?;
                 let rollout = self.with_waves(instance, Track::Spec)?;
                 rollout.failures = rollout.failures.saturating_sub(1);
                 if rollout.failures == 0 {
@@ -178,7 +178,7 @@ impl Flows {
                 }
             }
             TaskStep::Record(track, result) => {
-                let turn = task.turn_mut(track).as_mut().ok_or_else(misfit)?;
+                let turn = task.turns.get_mut(track).as_mut().ok_or_else(misfit)?;
                 // A promotion accepts a canary of a rollout that has no waves at that moment.
                 let rollout = match result {
                     TurnResult::Accepted => running(instance, track)?,

@@ -60,7 +60,7 @@ impl NewTasks<'_> {
             number if number == rollout.spec() => Some(rollout.revision),
             number => (number > instance.spec()).then_some(rollout.first_revision),
         });
-        task.turn = rollout.map(|rollout| Turn::new(rollout, Baseline::Working, None));
+        task.turns.spec = rollout.map(|rollout| Turn::new(rollout, Baseline::Working, None));
         if instance.specification(task.spec()).protects_below > 0
             && let Some(trial) = self.trial(instance, task, task.spec())
         {
@@ -91,7 +91,7 @@ impl NewTasks<'_> {
         {
             task.set_spec(instance, stopped.spec);
         }
-        task.previous_secrets.clone_from(&stopped.secrets);
+        task.secrets.previous.clone_from(&stopped.secrets);
     }
 
     /// Forgets the workers that could have taken their tasks back by the end of a rollout, but have got none.
@@ -115,7 +115,7 @@ impl NewTasks<'_> {
             .take_if(|last| !(is_halted || last.rollout.state == RolloutState::Failed) || last.kind.erases());
         for task in self.tasks.of_instance(&instance.name).filter(|task| task.should_run()) {
             let secrets =
-                if instance.secret_rollout.is_some() { task.previous_secrets.clone() } else { BTreeMap::new() };
+                if instance.secret_rollout.is_some() { task.secrets.previous.clone() } else { BTreeMap::new() };
             Arc::make_mut(&mut instance.stopped_tasks)
                 .insert(task.node, StoppedTask { spec: task.running_spec(), secrets });
         }

@@ -99,6 +99,21 @@ pub(crate) enum Purpose {
     AutoRollback,
 }
 
+/// A task's turn in the last rollout of each kind that included it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Turns {
+    #[serde(rename = "turn", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) spec: Option<Turn>,
+    #[serde(rename = "secret_turn", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) secrets: Option<Turn>,
+}
+
+impl Turns {
+    pub(super) fn get_mut(&mut self, track: Track) -> &mut Option<Turn> {
+        if track == Track::Spec { &mut self.spec } else { &mut self.secrets }
+    }
+}
+
 /// A task's part in one rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Turn {
@@ -160,11 +175,7 @@ impl Instance {
 impl Task {
     /// The task's turn in a rollout that has started at `revision` or later.
     pub(crate) fn turn_since(&self, track: Track, revision: u64) -> Option<Turn> {
-        let turn = if track == Track::Spec { self.turn } else { self.secret_turn };
+        let turn = if track == Track::Spec { self.turns.spec } else { self.turns.secrets };
         turn.filter(|turn| turn.rollout >= revision)
-    }
-
-    pub(super) fn turn_mut(&mut self, track: Track) -> &mut Option<Turn> {
-        if track == Track::Spec { &mut self.turn } else { &mut self.secret_turn }
     }
 }

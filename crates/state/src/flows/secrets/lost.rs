@@ -42,7 +42,7 @@ impl<'a> SecretResolver<'a> {
                 && self.target_version(task, declared) < revisions.start
                 && self.secret_versions(task).contains_key(declared)
         });
-        (!lost.is_empty() && task.lost_secrets.is_empty() && self.nodes.has_deployments()).then_some((task, lost))
+        (!lost.is_empty() && task.secrets.lost.is_empty() && self.nodes.has_deployments()).then_some((task, lost))
     }
 }
 
@@ -51,8 +51,8 @@ impl Flows {
     /// from the cluster.
     pub(crate) fn record_lost_secrets(&mut self, worker: NodeId, reported: &[TaskStatus]) {
         for status in reported {
-            if let Some((task, lost_secrets)) = self.resolver().unrecorded_secrets(worker, status) {
-                self.tasks.insert(Task { lost_secrets, ..task.clone() });
+            if let Some((task, lost)) = self.resolver().unrecorded_secrets(worker, status) {
+                self.tasks.modify(&task.instance.clone(), worker, |task| task.secrets.lost = lost);
             }
         }
     }
@@ -61,7 +61,7 @@ impl Flows {
 impl Task {
     /// Tells the operator to put a value again that only the task's worker has.
     pub fn lost_secret_reason(&self) -> Option<String> {
-        let declared = self.lost_secrets.keys().next()?;
+        let declared = self.secrets.lost.keys().next()?;
         let (app, name) = longshore_wire::secret::split_declared(&self.app, declared);
         Some(format!("it has a newer value than the restored cluster; run `longshore secret put {app}/{name}` again"))
     }

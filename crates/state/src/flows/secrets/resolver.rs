@@ -43,7 +43,7 @@ pub struct SecretResolver<'a> {
 impl SecretResolver<'_> {
     /// Whether a value that a task keeps until its wave has been revoked or removed.
     pub(crate) fn has_erased_secret(self, task: &Task) -> bool {
-        task.previous_secrets.keys().any(|declared| self.previous_secret(task, declared).is_none())
+        task.secrets.previous.keys().any(|declared| self.previous_secret(task, declared).is_none())
     }
 }
 
@@ -111,7 +111,7 @@ impl<'a> SecretResolver<'a> {
         let mut values = Vec::new();
         for (declared, _) in deployment.secrets.iter().filter(|(_, version)| **version != NO_SECRET_VALUE) {
             // Only the worker has such a value.
-            if task.lost_secrets.contains_key(declared) {
+            if task.secrets.lost.contains_key(declared) {
                 continue;
             }
             let stored = self.current_secret(task, declared).ok_or_else(secrets_modified)?;
@@ -137,7 +137,7 @@ impl<'a> SecretResolver<'a> {
             let is_last_changed =
                 instance.secret_rollout.as_ref().is_some_and(|last| last.secrets.contains(&format!("{app}/{name}")));
             let has_newest = match task.deployment_status().and_then(|reported| reported.secrets.get(declared)) {
-                _ if task.lost_secrets.contains_key(declared) => true,
+                _ if task.secrets.lost.contains_key(declared) => true,
                 Some(version) => *version == newest.version,
                 None if is_in_transit && (newest.version > task.status.as_ref()?.revision || is_last_changed) => false,
                 None => self.current_secret(task, declared)?.version == newest.version,
@@ -170,7 +170,7 @@ impl<'a> SecretResolver<'a> {
         let version = |declared: &String| {
             let stored = self.current_secret(task, declared).filter(|stored| self.may_receive(task, stored));
             let version = stored.map_or(NO_SECRET_VALUE, |stored| stored.version);
-            (declared.clone(), task.lost_secrets.get(declared).copied().unwrap_or(version))
+            (declared.clone(), task.secrets.lost.get(declared).copied().unwrap_or(version))
         };
         task.versions().flat_map(|version| self.apps.declared_secrets(instance, version)).map(version).collect()
     }
@@ -185,7 +185,7 @@ impl<'a> SecretResolver<'a> {
     /// Why the worker may not receive a newer value that its task is waiting for, if that is so.
     pub(crate) fn withheld_secret_reason(self, task: &Task) -> Option<String> {
         let node = self.nodes.node(task.node)?;
-        let mut targets = task.previous_secrets.keys().filter_map(|declared| self.target_secret(task, declared));
+        let mut targets = task.secrets.previous.keys().filter_map(|declared| self.target_secret(task, declared));
         targets.find_map(|stored| self.check_recipient(stored, node.id, &node.credential).err()).map(|it| it.message)
     }
 
@@ -209,7 +209,7 @@ impl<'a> SecretResolver<'a> {
 
     /// The value that a task keeps until its wave, unless it was erased or is for another site.
     pub(super) fn previous_secret(self, task: &Task, declared: &str) -> Option<&'a SecretVersion> {
-        let version = *task.previous_secrets.get(declared)?;
+        let version = *task.secrets.previous.get(declared)?;
         let (app, name) = split_declared(&task.app, declared);
         self.secrets.find_version(app, name, self.nodes.node(task.node)?, version)
     }
@@ -261,7 +261,7 @@ impl<'a> SecretResolver<'a> {
 
     /// Whether a task still has an older secret value that a rollout wave can replace.
     pub(crate) fn awaits_secrets(self, task: &Task) -> bool {
-        let mut waiting = task.previous_secrets.keys();
+        let mut waiting = task.secrets.previous.keys();
         waiting.any(|declared| !self.is_withheld(task, declared)) && task.should_run() && !task.is_done()
     }
 

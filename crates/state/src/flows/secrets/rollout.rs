@@ -1,6 +1,6 @@
 //! Rolls new secret values out in waves of their own, beside any rollout of a version.
 //!
-//! A change first records in each affected task the value that it has ([`Task::previous_secrets`]). A wave deletes
+//! A change first records in each affected task the value that it has ([`HeldSecrets::previous`]). A wave deletes
 //! that record, so the task gets the newest value at whichever version it runs.
 
 use crate::flows::Flows;
@@ -16,7 +16,7 @@ use longshore_wire::deployment::NO_SECRET_VALUE;
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A rollout of secret values to an instance's tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +28,17 @@ pub struct SecretRollout {
     pub secrets: BTreeSet<String>,
     /// The instance's withdrawn secret versions after a rollback of this rollout.
     pub(crate) rollback_withdraws: BTreeSet<u64>,
+}
+
+/// The secret values that a task keeps although the cluster has others for it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HeldSecrets {
+    /// The version of each changed secret that the task keeps until its wave, by declared name.
+    #[serde(rename = "previous_secrets", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) previous: BTreeMap<String, u64>,
+    /// After a restore: the version of each secret of which the worker has a newer value than the cluster.
+    #[serde(rename = "lost_secrets", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) lost: BTreeMap<String, u64>,
 }
 
 /// The command that started a secret rollout.
@@ -79,7 +90,7 @@ impl Task {
     /// Whether the task waits for its wave of a secret rollout, or its process does not have that wave's values yet.
     pub fn has_pending_secrets(&self) -> bool {
         let is_changing = self.deployment_status().is_some_and(|reported| reported.secrets_change.is_some());
-        !self.is_done() && (!self.previous_secrets.is_empty() || self.has_secrets_in_transit() || is_changing)
+        !self.is_done() && (!self.secrets.previous.is_empty() || self.has_secrets_in_transit() || is_changing)
     }
 
     /// Sends the task its current secret values under a new revision.
@@ -227,33 +238,33 @@ impl Flows {
         // A new value does not rerun completed work.
         for earlier in before.tasks.of_instance(&instance.name).filter(|task| task.should_run() && !task.is_done()) {
             let mut task = earlier.clone();
-            task.previous_secrets = before.resolver().secret_versions(earlier);
+            task.secrets.previous = before.resolver().secret_versions(earlier);
             // A task may still be waiting to give up an erased value, which no longer resolves.
-            task.previous_secrets.extend(earlier.previous_secrets.clone());
-            task.lost_secrets.retain(|declared, _| {
+            task.secrets.previous.extend(earlier.secrets.previous.clone());
+            task.secrets.lost.retain(|declared, _| {
                 before.resolver().target_version(earlier, declared) == self.resolver().target_version(earlier, declared)
             });
-            task.previous_secrets.retain(|declared, version| {
+            task.secrets.previous.retain(|declared, version| {
                 *version != self.resolver().target_version(earlier, declared)
-                    && !task.lost_secrets.contains_key(declared)
+                    && !task.secrets.lost.contains_key(declared)
             });
-            let was_missing = task.previous_secrets.iter().any(|(declared, version)| {
+            let was_missing = task.secrets.previous.iter().any(|(declared, version)| {
                 *version == NO_SECRET_VALUE
                     && self
                         .resolver()
                         .target_secret(earlier, declared)
                         .is_some_and(|stored| self.resolver().may_receive(earlier, stored))
             });
-            task.previous_secrets.retain(|_, version| *version != NO_SECRET_VALUE);
+            task.secrets.previous.retain(|_, version| *version != NO_SECRET_VALUE);
             // An erased value must be gone as soon as an offline worker returns. A task that its worker does not have
             // yet has no process to protect.
             let is_offline = self.nodes().node(task.node).is_some_and(Node::is_disconnected);
             let is_urgent = task.status.is_none() || (kind.erases() && is_offline);
-            if is_urgent && !task.previous_secrets.is_empty() {
+            if is_urgent && !task.secrets.previous.is_empty() {
                 self.release_secrets(&mut task, revision);
             } else if was_missing && task.status.is_some() {
                 self.update_changed_secrets(&mut task, revision);
-            } else if task.previous_secrets != earlier.previous_secrets
+            } else if task.secrets.previous != earlier.secrets.previous
                 && let Some(running) = instance.running_secret_rollout()
                 && task.secret_update_in_wave(&running.rollout).is_some()
                 && let Some(record) = &mut task.deployment
@@ -284,7 +295,7 @@ impl Flows {
     /// Gives a task the newest values. It keeps a previous one only if its worker may not receive the newest.
     pub(crate) fn release_secrets(&self, task: &mut Task, revision: u64) {
         let earlier = task.clone();
-        task.previous_secrets.retain(|declared, _| self.resolver().is_withheld(&earlier, declared));
+        task.secrets.previous.retain(|declared, _| self.resolver().is_withheld(&earlier, declared));
         self.update_changed_secrets(task, revision);
     }
 
@@ -309,23 +320,23 @@ impl Flows {
         for mut task in tasks.filter(|task| !task.is_done() && !task.unconfirmed).cloned().collect::<Vec<_>>() {
             let Some(earlier) = before.tasks.at(&task.instance, task.node) else { continue };
             let versions = before.resolver().secret_versions(earlier);
-            let stored = task.previous_secrets.clone();
+            let stored = task.secrets.previous.clone();
             // Its worker has already erased the values, and a new revision would make an older worker run it again.
             let is_failed_job = self.ended_jobs().is_failed(&task);
             for (declared, version) in &versions {
                 if before.resolver().target_version(earlier, declared)
                     != self.resolver().target_version(&task, declared)
                 {
-                    task.lost_secrets.remove(declared);
-                    task.previous_secrets.insert(declared.clone(), *version);
+                    task.secrets.lost.remove(declared);
+                    task.secrets.previous.insert(declared.clone(), *version);
                     if is_failed_job || !self.resolver().is_withheld(&task, declared) {
-                        task.previous_secrets.remove(declared);
+                        task.secrets.previous.remove(declared);
                     }
                 }
             }
             if self.resolver().secret_versions(&task) != versions && !is_failed_job {
                 task.update_secrets(self.next_revision(ctx));
-            } else if task.previous_secrets == stored {
+            } else if task.secrets.previous == stored {
                 continue;
             }
             self.tasks.insert(task);

@@ -51,7 +51,8 @@ impl Survey<'_> {
         let is_in_wave =
             |task: &Task| self.turn(task).is_some_and(|turn| turn.result.is_none()) && !terms::is_pending(task);
         let may_begin = |task: &Task| {
-            let has_earlier_turn = task.turn.is_some_and(|turn| turn.result.is_none()) && self.turn(task).is_none();
+            let has_earlier_turn =
+                task.turns.spec.is_some_and(|turn| turn.result.is_none()) && self.turn(task).is_none();
             has_earlier_turn && task.may_begin_adoption()
         };
         *self.has_earlier_adoption.get_or_init(|| {
