@@ -14,7 +14,7 @@ use crate::auth::tokens::Token;
 use crate::event::NewEvent;
 use crate::flows::assign::Assignment;
 use crate::flows::legacy::WaveResult;
-use crate::flows::options::{InstanceSpec, RolloutGates, UpgradeOptions, UpgradeTarget};
+use crate::flows::options::{InstanceSpec, RolloutOverrides, UpgradeOptions, UpgradeTarget};
 use crate::flows::record::DesiredInstanceState;
 use crate::flows::rollout::{RolloutPlan, Update};
 use crate::incidents::IncidentKey;
@@ -245,8 +245,8 @@ pub enum Command {
         instance: String,
         to: UpgradeTarget,
         options: UpgradeOptions,
-        #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
-        gates: RolloutGates,
+        #[serde(rename = "gates", default, skip_serializing_if = "longshore_wire::data::is_default")]
+        overrides: RolloutOverrides,
     },
     /// Continues a rollout that is waiting for an operator after its canaries (the tasks that try a change first) have
     /// succeeded.

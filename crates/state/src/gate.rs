@@ -14,7 +14,7 @@ pub use reboots::{RebootGate, awaits_exit};
 pub use wait::{Wait, WaitReason};
 
 use crate::flows::record::{DesiredInstanceState, Instance};
-use crate::flows::rollout::Track;
+use crate::flows::rollout::RolloutSubject;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
@@ -26,9 +26,9 @@ use longshore_wire::task::{DesiredNodeState, TaskState};
 use longshore_wire::verdict::{Cause, Lifetime, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a task is doing. The earlier a variant stands, the more operations wait for it.
+/// What a task means for its site. The earlier a variant stands, the more operations wait for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Condition {
+pub(crate) enum Availability {
     /// Its process is being replaced, or is about to be.
     Changing,
     Rebooting,
@@ -57,10 +57,10 @@ pub(crate) enum Operation {
 #[derive(Debug, Default)]
 pub(crate) struct Site {
     ready: usize,
-    others: BTreeSet<(Condition, NodeId)>,
+    others: BTreeSet<(Availability, NodeId)>,
 }
 
-/// Finds the conditions of tasks.
+/// Finds the availability of tasks.
 pub(crate) struct Gate<'a> {
     state: &'a State,
     /// The machines that a reboot has taken down.
@@ -69,42 +69,47 @@ pub(crate) struct Gate<'a> {
     readers: Vec<(&'a str, &'a str)>,
 }
 
-impl Condition {
+impl Availability {
     pub(crate) const fn is_ready(self) -> bool {
         matches!(self, Self::Ready | Self::InRun)
     }
 }
 
 impl Site {
-    pub(crate) fn insert(&mut self, worker: NodeId, condition: Condition) {
-        if condition.is_ready() {
+    pub(crate) fn insert(&mut self, worker: NodeId, availability: Availability) {
+        if availability.is_ready() {
             self.ready += 1;
         } else {
-            self.others.insert((condition, worker));
+            self.others.insert((availability, worker));
         }
     }
 
-    /// Records that a task with this condition is about to change.
-    pub(crate) fn take(&mut self, worker: NodeId, condition: Condition) {
-        self.ready -= usize::from(condition.is_ready());
-        self.insert(worker, Condition::Changing);
+    /// Records that a task with this availability is about to change.
+    pub(crate) fn take(&mut self, worker: NodeId, availability: Availability) {
+        self.ready -= usize::from(availability.is_ready());
+        self.insert(worker, Availability::Changing);
     }
 }
 
 impl Operation {
-    /// The rule of the gate. Returns the condition and the worker of the task for which the one on `worker` must wait.
-    pub(crate) fn obstacle(self, worker: NodeId, own: Condition, site: Option<&Site>) -> Option<(Condition, NodeId)> {
+    /// The rule of the gate. Returns the availability and the worker of the task for which the one on `worker` must wait.
+    pub(crate) fn obstacle(
+        self,
+        worker: NodeId,
+        own: Availability,
+        site: Option<&Site>,
+    ) -> Option<(Availability, NodeId)> {
         let last_awaited = match self {
-            Self::Removal => Condition::Rebooting,
-            Self::Change => Condition::NotReady,
-            Self::Reboot => Condition::Offline,
+            Self::Removal => Availability::Rebooting,
+            Self::Change => Availability::NotReady,
+            Self::Reboot => Availability::Offline,
         };
         match (own, self) {
             // Only a reboot waits for the task's own change. Its worker merges a further one into that.
-            (Condition::Rebooting, _)
-            | (Condition::InRun, Self::Change)
-            | (Condition::Changing | Condition::OnTrial, Self::Reboot) => Some((own, worker)),
-            (Condition::Ready | Condition::InRun | Condition::OnTrial | Condition::Changing, _) => {
+            (Availability::Rebooting, _)
+            | (Availability::InRun, Self::Change)
+            | (Availability::Changing | Availability::OnTrial, Self::Reboot) => Some((own, worker)),
+            (Availability::Ready | Availability::InRun | Availability::OnTrial | Availability::Changing, _) => {
                 let site = site.filter(|site| site.ready == usize::from(own.is_ready()))?;
                 let other = site.others.iter().find(|(_, other)| *other != worker)?;
                 (other.0 <= last_awaited).then_some(*other)
@@ -136,7 +141,7 @@ impl<'a> Gate<'a> {
         Self { state, reboots, readers: readers.collect() }
     }
 
-    pub(crate) fn condition(&self, instance: &Instance, task: &Task, node: &Node) -> Condition {
+    pub(crate) fn availability(&self, instance: &Instance, task: &Task, node: &Node) -> Availability {
         let flows = &self.state.flows;
         // A task keeps serving until its worker has received a new revision, so the last status counts.
         let state = task.status.as_ref().map(|status| status.state);
@@ -150,41 +155,42 @@ impl<'a> Gate<'a> {
         // While the task cannot start, a hand-run project serves in its place.
         let is_covered = task.is_hand_run() && verdict.fault().is_some_and(|fault| fault.cause == Cause::Unprepared);
         let is_broken = is_connected && verdict.is_failing() && !is_covered;
-        let condition = match self.reboots.get(&node.id).map(|target| target.state()) {
-            None if is_connected && is_stopping => Condition::Changing,
-            _ if !is_wanted || !task.should_run() || task.is_done() => Condition::Idle,
-            Some(TargetState::Started) if !is_broken => Condition::Rebooting,
-            Some(_) => Condition::NotReady,
-            None if !is_connected => Condition::Offline,
-            None if task.is_adopting() => Condition::Changing,
-            None if let Some(condition) = self.condition_in_wave(instance, task, &verdict) => condition,
+        let availability = match self.reboots.get(&node.id).map(|target| target.state()) {
+            None if is_connected && is_stopping => Availability::Changing,
+            _ if !is_wanted || !task.should_run() || task.is_done() => Availability::Idle,
+            Some(TargetState::Started) if !is_broken => Availability::Rebooting,
+            Some(_) => Availability::NotReady,
+            None if !is_connected => Availability::Offline,
+            None if task.is_adopting() => Availability::Changing,
+            None if let Some(availability) = self.availability_in_wave(instance, task, &verdict) => availability,
             // Its worker looks for a hand-run project only after the download.
             None if state == Some(TaskState::Fetching)
                 && !is_broken
                 && flows.apps.adopts_project(instance, task.version) =>
             {
-                Condition::OnTrial
+                Availability::OnTrial
             }
             // A task that is still paused is about to resume.
-            None if is_broken || !(is_up(task) || task.state() == TaskState::Paused) => Condition::NotReady,
-            None if self.running_reader(&instance.name, node.id).is_some() => Condition::InRun,
-            None => Condition::Ready,
+            None if is_broken || !(is_up(task) || task.state() == TaskState::Paused) => Availability::NotReady,
+            None if self.running_reader(&instance.name, node.id).is_some() => Availability::InRun,
+            None => Availability::Ready,
         };
         let is_job =
             || flows.catalog().running_settings(task).is_some_and(|it| Lifetime::of(it, true) == Lifetime::Job);
-        if matches!(condition, Condition::NotReady | Condition::Offline) && is_job() {
-            Condition::Idle
+        if matches!(availability, Availability::NotReady | Availability::Offline) && is_job() {
+            Availability::Idle
         } else {
-            condition
+            availability
         }
     }
 
-    /// The condition of a task that a wave has taken, until it has passed. The wave's deadline bounds that time.
-    fn condition_in_wave(&self, instance: &Instance, task: &Task, verdict: &Verdict) -> Option<Condition> {
-        let has_open_turn = |track| {
-            let waves =
-                instance.active_rollout(track).or_else(|| self.state.flows.catch_ups().missed_rollout(instance, track));
-            let turn = task.turn_since(track, 0).filter(|turn| turn.result.is_none());
+    /// The availability of a task that a wave has taken, until it has passed. The wave's deadline bounds that time.
+    fn availability_in_wave(&self, instance: &Instance, task: &Task, verdict: &Verdict) -> Option<Availability> {
+        let has_open_turn = |subject| {
+            let waves = instance
+                .active_rollout(subject)
+                .or_else(|| self.state.flows.catch_ups().missed_rollout(instance, subject));
+            let turn = task.turn_since(subject, 0).filter(|turn| turn.result.is_none());
             turn.zip(waves).is_some_and(|(turn, waves)| turn.rollout == waves.revision)
         };
         // A catch-up that was released before the next rollout began still switches.
@@ -192,8 +198,8 @@ impl<'a> Gate<'a> {
             && task.is_before_switch()
             && (matches!(task.phase(), Some(Phase::Downloading | Phase::Preparing))
                 || self.state.flows.deployments().is_on_its_way(task));
-        let of_spec = (has_open_turn(Track::Spec) || is_about_to_switch) && !task.is_staged();
-        let of_secrets = has_open_turn(Track::Secrets) && !task.is_hand_run();
+        let of_spec = (has_open_turn(RolloutSubject::Spec) || is_about_to_switch) && !task.is_staged();
+        let of_secrets = has_open_turn(RolloutSubject::Secrets) && !task.is_hand_run();
         let secrets_phase = task.deployment_status().and_then(|it| it.secrets_change.as_ref()).map(|it| it.phase);
         let awaits_switch = (of_spec && matches!(task.phase(), Some(Phase::Preparing | Phase::Staged | Phase::Due)))
             || (of_secrets && secrets_phase == Some(Phase::Preparing))
@@ -201,10 +207,10 @@ impl<'a> Gate<'a> {
         // A secret's wave may be waiting for the rollback of a broken task.
         let is_judged = of_spec || (of_secrets && instance.running_secret_rollout().is_some() && !verdict.is_failing());
         if awaits_switch || (is_judged && !is_up(task)) {
-            return Some(Condition::Changing);
+            return Some(Availability::Changing);
         }
         let is_downloading = of_spec && task.phase() == Some(Phase::Downloading);
-        (is_downloading || (is_judged && *verdict == Verdict::Pending)).then_some(Condition::OnTrial)
+        (is_downloading || (is_judged && *verdict == Verdict::Pending)).then_some(Availability::OnTrial)
     }
 
     /// The job whose run is reading the data of an instance's task on this worker.

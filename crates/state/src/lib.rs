@@ -66,7 +66,7 @@ pub use flows::delivery::LossHistory;
 pub use flows::legacy::WaveResult;
 pub use flows::numbered_specs::Specification;
 pub use flows::options::{
-    Batch, Canary, Distribution, InstanceSpec, MAX_PARTITIONS, PlacementSpec, RolloutDefaults, RolloutGates,
+    Batch, Canary, Distribution, InstanceSpec, MAX_PARTITIONS, PlacementSpec, RolloutDefaults, RolloutOverrides,
     StartFlags, UpgradeOptions, UpgradeTarget, WhenLost, WindowChange,
 };
 pub use flows::overdue::OverdueRun;

@@ -248,8 +248,8 @@ impl State {
             {
                 Ok(Reply::Stale)
             }
-            Command::Upgrade { instance, to, options, gates } => {
-                self.flows.legacy_mut().upgrade(ctx, instance, *to, (*options, gates))
+            Command::Upgrade { instance, to, options, overrides } => {
+                self.flows.legacy_mut().upgrade(ctx, instance, *to, (*options, overrides))
             }
             Command::Promote { instance, force } => self.flows.legacy_mut().promote(ctx, instance, *force),
             Command::Update(update) => self.flows.legacy_mut().update(ctx, update),

@@ -3,42 +3,42 @@
 //!
 //! ```text
 //! request ─▶ target ─┐
-//!                    ├─▶ survey: each task's stage ─▶ planner: the next wave ─▶ draft: steps ─▶ apply
+//!                    ├─▶ view: each task's stage ─▶ planner: the next wave ─▶ plan_builder: steps ─▶ apply
 //! leader's clock ────┘
 //! ```
 //!
-//! Read `stage` and `planner` first. `request` and `options` decide what a command means, and `terms` what a worker may
-//! do by itself. This file chooses between them and `flows::legacy`, once for each command.
+//! Read `stage` and `planner` first. `request` and `options` decide what a command means, and `switch_policy` what a
+//! worker may do by itself. This file chooses between them and `flows::legacy`, once for each command.
 
-mod draft;
 mod options;
+mod plan_builder;
 mod planner;
 mod request;
 mod stage;
-mod survey;
-mod terms;
+mod switch_policy;
+mod view;
 
 pub use options::{ChangeKind, resolve_options, unmatched_selectors};
 pub(crate) use options::{missing_protections, unused_options};
 pub use stage::Stage;
-pub(crate) use terms::uses_window;
+pub(crate) use switch_policy::uses_window;
 
 use crate::command::Command;
 use crate::flows::legacy::evaluation::Evaluator;
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::rollout::RolloutState;
-use crate::flows::rollout::{Rollout, Track};
+use crate::flows::rollout::{Rollout, RolloutSubject};
 use crate::flows::tasks::Task;
 use crate::gate::{Gate, Wait};
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::secrets::SecretCommand;
 use crate::timers::Timers;
-use draft::Draft;
 use longshore_wire::{Failure, NodeId};
+use plan_builder::PlanBuilder;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
-use survey::Survey;
+use view::RolloutView;
 
 /// The rollouts of a state.
 #[derive(Debug, Clone, Copy)]
@@ -62,14 +62,14 @@ impl<'a> Rollouts<'a> {
         let state = self.state;
         let plans = match &request {
             _ if state.flows.nodes().has_legacy_rollouts() => return Ok(request),
-            Command::Upgrade { instance, to, options, gates } => {
-                vec![Draft::plan(state, instance, |draft| request::upgrade(draft, *to, *options, gates))?]
+            Command::Upgrade { instance, to, options, overrides } => {
+                vec![PlanBuilder::plan(state, instance, |builder| request::upgrade(builder, *to, *options, overrides))?]
             }
             Command::Update(update) => {
-                vec![Draft::plan(state, &update.instance, |draft| request::update(draft, update))?]
+                vec![PlanBuilder::plan(state, &update.instance, |builder| request::update(builder, update))?]
             }
             Command::Promote { instance, force } => {
-                vec![Draft::plan(state, instance, |draft| request::promote(draft, *force))?]
+                vec![PlanBuilder::plan(state, instance, |builder| request::promote(builder, *force))?]
             }
             Command::Secret(SecretCommand::Put { .. } | SecretCommand::Revoke { .. } | SecretCommand::Remove(_)) => {
                 request::change_secret(state, &request)?
@@ -89,7 +89,7 @@ impl<'a> Rollouts<'a> {
         }
         let active =
             state.flows.instances.iter().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
-        let plans = active.filter_map(|instance| Draft::plan_progress(state, instance, timers));
+        let plans = active.filter_map(|instance| PlanBuilder::plan_progress(state, instance, timers));
         plans.map(|plan| Command::Planned { request: None, plans: vec![plan] }).collect()
     }
 
@@ -100,8 +100,8 @@ impl<'a> Rollouts<'a> {
         if self.state.flows.nodes().has_legacy_rollouts() || !task.should_run() {
             return None;
         }
-        let survey = Survey::new(self.state, instance, Track::Spec, Some(rollout));
-        Some(survey.stage(task, self.state.nodes().node(task.node)?, 0, &mut Timers::default()))
+        let view = RolloutView::new(self.state, instance, RolloutSubject::Spec, Some(rollout));
+        Some(view.stage(task, self.state.nodes().node(task.node)?, 0, &mut Timers::default()))
     }
 
     /// For a rollout that awaits promotion: why its canaries do not show that its target works; `None` if they do.
@@ -115,8 +115,10 @@ impl<'a> Rollouts<'a> {
     /// Why tasks wait for a wave that will not come by itself: that of the running rollout, or else of the catch-up.
     pub fn stall_reason(self, instance: &Instance, now_ms: u64) -> Option<String> {
         let flows = &self.state.flows;
-        let running = instance.active_rollout(Track::Spec);
-        if let Some(halted) = flows.catch_ups().halted_rollout(instance, Track::Spec).filter(|_| running.is_none()) {
+        let running = instance.active_rollout(RolloutSubject::Spec);
+        if let Some(halted) =
+            flows.catch_ups().halted_rollout(instance, RolloutSubject::Spec).filter(|_| running.is_none())
+        {
             flows.catch_ups().stragglers(instance).next()?;
             let reason = flows.failure_reason(halted).unwrap_or_else(|| "no reason was reported".to_owned());
             return Some(format!(
@@ -125,7 +127,8 @@ impl<'a> Rollouts<'a> {
             ));
         }
         // A reboot or a short outage needs no operator.
-        let deadline_ms = running.or(flows.catch_ups().missed_rollout(instance, Track::Spec))?.options.deadline_ms;
+        let deadline_ms =
+            running.or(flows.catch_ups().missed_rollout(instance, RolloutSubject::Spec))?.options.deadline_ms;
         let lost = self.blocking_workers(instance);
         let overdue = lost.iter().find(|node| now_ms.saturating_sub(node.since_ms) >= deadline_ms)?;
         let more = if lost.len() > 1 { format!(" and {} more", lost.len() - 1) } else { String::new() };
@@ -150,10 +153,12 @@ impl<'a> Rollouts<'a> {
             return Vec::new();
         }
         let mut obstacles = BTreeMap::new();
-        for track in [Track::Secrets, Track::Spec].into_iter().filter(|track| draft::has_work(state, instance, *track))
+        for subject in [RolloutSubject::Secrets, RolloutSubject::Spec]
+            .into_iter()
+            .filter(|subject| plan_builder::has_work(state, instance, *subject))
         {
-            let survey = Survey::new(state, instance, track, instance.active_rollout(track));
-            obstacles.extend(planner::closed_gates(&survey.input(&mut Timers::default())));
+            let view = RolloutView::new(state, instance, subject, instance.active_rollout(subject));
+            obstacles.extend(planner::closed_gates(&view.input(&mut Timers::default())));
         }
         let gate = LazyCell::new(|| Gate::new(state));
         let waits = obstacles.into_iter().filter_map(|(worker, it)| Some((worker, gate.wait(&instance.name, it)?)));
@@ -166,13 +171,14 @@ impl<'a> Rollouts<'a> {
     fn blocking_workers(self, instance: &Instance) -> Vec<&'a Node> {
         let state = self.state;
         let is_unjudged = |(task, node): (&Task, &Node)| {
-            node.is_disconnected() && task.turn_since(Track::Spec, 0).is_some_and(|turn| turn.result.is_none())
+            node.is_disconnected() && task.turn_since(RolloutSubject::Spec, 0).is_some_and(|turn| turn.result.is_none())
         };
         if state.flows.nodes().has_legacy_rollouts() || !state.flows.placed_tasks(instance).any(is_unjudged) {
             return Vec::new();
         }
-        let survey = Survey::new(state, instance, Track::Spec, instance.active_rollout(Track::Spec));
-        let input = survey.input(&mut Timers::default());
+        let view =
+            RolloutView::new(state, instance, RolloutSubject::Spec, instance.active_rollout(RolloutSubject::Spec));
+        let input = view.input(&mut Timers::default());
         let is_blocked = planner::waits_for_lost_workers(&input);
         planner::lost_workers(&input).filter(|_| is_blocked).filter_map(|worker| state.nodes().node(worker)).collect()
     }
@@ -185,7 +191,7 @@ impl<'a> Rollouts<'a> {
         let Some(rollout) = instance.running_rollout().filter(|rollout| instance.uses_window(rollout)) else {
             return false;
         };
-        let survey = Survey::new(self.state, instance, Track::Spec, Some(rollout));
-        planner::waits_for_window(&survey.input(&mut Timers::default()))
+        let view = RolloutView::new(self.state, instance, RolloutSubject::Spec, Some(rollout));
+        planner::waits_for_window(&view.input(&mut Timers::default()))
     }
 }

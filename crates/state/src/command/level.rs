@@ -152,20 +152,20 @@ impl Command {
             }
             Self::Update(update) if update.has_freeze() => CATCH_UP_WAVES,
             Self::Update(update) if update.has_min_ready() => MIN_READY,
-            Self::Update(update) if update.changes_settings() || !is_default(&update.gates) => SAFE_CHANGES,
+            Self::Update(update) if update.changes_settings() || !is_default(&update.overrides) => SAFE_CHANGES,
             Self::Update(update) if update.per.is_some() => SAFE_CHANGES,
             Self::Update(_) => TASK_CONFIG,
             Self::Upgrade {
                 instance: _,
                 to: _,
                 options: UpgradeOptions { batch: _, max_failures: _, deadline_ms: _, min_ready_ms, auto_rollback },
-                gates,
+                overrides,
             } => {
-                if gates.freeze.is_some() {
+                if overrides.freeze.is_some() {
                     CATCH_UP_WAVES
                 } else if min_ready_ms.is_some() {
                     MIN_READY
-                } else if !is_default(gates) {
+                } else if !is_default(overrides) {
                     SAFE_CHANGES
                 } else if *auto_rollback {
                     TASK_CONFIG

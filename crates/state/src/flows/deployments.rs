@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 /// is reported within this time of the switch, plus any `min_ready` that is set, and before a stable run.
 const CATCH_UP_WATCH_MS: u64 = 10 * 60_000;
 
-/// The terms of a task's latest deployment, which tells its worker the desired specification and when it may switch to
+/// The record of a task's latest deployment, which tells its worker the desired specification and when it may switch to
 /// it. A task has no record until its revision first increases without a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct DeploymentRecord {
@@ -92,7 +92,7 @@ pub(crate) struct SecretUpdate {
 
 /// When a worker may switch to a task's specification, and whether it may go back. See [`DeploymentRecord`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(crate) struct Terms {
+pub(crate) struct SwitchPolicy {
     #[serde(rename = "hold")]
     pub(crate) wave_wait: WaveWait,
     pub(crate) uses_window: bool,
@@ -100,7 +100,7 @@ pub(crate) struct Terms {
 }
 
 impl DeploymentRecord {
-    pub(crate) const fn set_terms(&mut self, Terms { wave_wait, uses_window, trial }: Terms) {
+    pub(crate) const fn set_switch_policy(&mut self, SwitchPolicy { wave_wait, uses_window, trial }: SwitchPolicy) {
         self.wave_wait = wave_wait;
         self.uses_window = uses_window;
         self.trial = trial;
@@ -108,11 +108,11 @@ impl DeploymentRecord {
 }
 
 impl Task {
-    pub(crate) fn terms(&self) -> Terms {
+    pub(crate) fn switch_policy(&self) -> SwitchPolicy {
         let Some(&DeploymentRecord { wave_wait, uses_window, trial, .. }) = self.deployment.as_deref() else {
-            return Terms::default();
+            return SwitchPolicy::default();
         };
-        Terms { wave_wait, uses_window, trial }
+        SwitchPolicy { wave_wait, uses_window, trial }
     }
 
     /// The revision at which the task's specification was last requested. New secret values do not change it.
@@ -156,8 +156,8 @@ impl Task {
         self.deployment.as_ref().is_some_and(|record| record.wave_wait != WaveWait::Never)
     }
 
-    /// Whether the task's last report was made under its current terms and window.
-    pub(crate) fn has_current_terms(&self) -> bool {
+    /// Whether the task's last report was made under its current switch policy and window.
+    pub(crate) fn has_current_switch_policy(&self) -> bool {
         self.status_since_attempt().is_some_and(|status| status.update >= self.update)
     }
 
@@ -250,7 +250,7 @@ impl Task {
         &mut self,
         instance: &Instance,
         to: u32,
-        terms: Terms,
+        switch_policy: SwitchPolicy,
         revision: u64,
     ) -> &mut DeploymentRecord {
         let previous_spec = self.running_spec();
@@ -267,13 +267,13 @@ impl Task {
         record.previous_spec = previous_spec;
         record.previous_version = previous_version;
         record.versions.insert(version);
-        record.set_terms(terms);
+        record.set_switch_policy(switch_policy);
         record.withdrawn_version = withdrawn_version.filter(|withdrawn| *withdrawn != version);
         record.catch_up = None;
         record
     }
 
-    /// Changes the terms of the task's current deployment, if it has one, and sets the task's change counter to
+    /// Changes the record of the task's current deployment, if it has one, and sets the task's change counter to
     /// `update` so that the deployment is sent to the worker again.
     pub(crate) fn amend_deployment(&mut self, update: u64, amend: impl FnOnce(&mut DeploymentRecord)) {
         if let Some(record) = &mut self.deployment {

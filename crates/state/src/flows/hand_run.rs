@@ -4,7 +4,7 @@
 use crate::flows::Flows;
 use crate::flows::options::StartFlags;
 use crate::flows::record::Instance;
-use crate::flows::rollout::{Rollout, RolloutState, Track};
+use crate::flows::rollout::{Rollout, RolloutState, RolloutSubject};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::outcome::ApplyContext;
@@ -44,10 +44,10 @@ impl Task {
     /// Whether the worker may stop the hand-run project, or has done so since its last report. An instruction to wait
     /// counts only once the worker has acknowledged it.
     pub(crate) fn may_begin_adoption(&self) -> bool {
-        self.is_hand_run() && !(self.waits_for_wave() && self.has_current_terms())
+        self.is_hand_run() && !(self.waits_for_wave() && self.has_current_switch_policy())
     }
 
-    pub(super) fn has_terms_for_adoption(&self) -> bool {
+    pub(super) fn has_switch_policy_for_adoption(&self) -> bool {
         self.deployment.as_ref().is_some_and(|record| record.previous_spec == HAND_RUN_SPEC)
     }
 }
@@ -69,7 +69,7 @@ impl Flows {
     /// Follows a task that has reported a switch to or from a hand-run project.
     pub(super) fn track_adoption(&mut self, ctx: ApplyContext, name: &str, worker: NodeId) {
         let Some(task) = self.tasks.at(name, worker).filter(|task| task.should_run()) else { return };
-        if task.is_hand_run() == task.has_terms_for_adoption() {
+        if task.is_hand_run() == task.has_switch_policy_for_adoption() {
             return;
         }
         let mut task = task.clone();
@@ -83,7 +83,7 @@ impl Flows {
             if self
                 .instances
                 .get(name)
-                .is_some_and(|instance| self.catch_ups().missed_rollout(instance, Track::Spec).is_none())
+                .is_some_and(|instance| self.catch_ups().missed_rollout(instance, RolloutSubject::Spec).is_none())
             {
                 self.open_adoption_waves(ctx, name, &StartFlags::default());
             }
@@ -109,7 +109,7 @@ impl Flows {
         let Some(instance) = self.instances.by_name.get(name).cloned() else { return };
         let options = flags.options.over(instance.rollout_defaults.options());
         let waves = self.new_rollout(ctx, &instance, instance.spec(), options);
-        let waves = Rollout { state: RolloutState::Complete, now: flags.gates.now, ..waves };
+        let waves = Rollout { state: RolloutState::Complete, now: flags.overrides.now, ..waves };
         self.instances.modify(name, |instance| instance.previous_rollout = Some(Box::new(waves)));
     }
 

@@ -32,7 +32,7 @@ impl Flows {
         let lease = super::exclusive::lease_length(spec, when_lost)?;
         check_settings(spec.window.as_ref(), &spec.rollout_defaults, when_lost)?;
         let flags = spec.flags.clone().unwrap_or_default();
-        flags.gates.freeze.as_deref().map(Selector::parse_for_flow).transpose()?;
+        flags.overrides.freeze.as_deref().map(Selector::parse_for_flow).transpose()?;
         let version = app.version;
         let mut instance = Instance {
             name: name.clone(),

@@ -371,7 +371,7 @@ impl RolloutDefaults {
 /// Overrides what a rollout waits for: an operator's approval after the canaries (the tasks that try the change first),
 /// and the instance's maintenance window.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct RolloutGates {
+pub struct RolloutOverrides {
     /// The tasks that try the change first. `None` uses the canary of a rollout that was never promoted, or else the
     /// one stored with the instance.
     pub canary: Option<Canary>,
@@ -382,7 +382,7 @@ pub struct RolloutGates {
     pub freeze: Option<String>,
 }
 
-impl RolloutGates {
+impl RolloutOverrides {
     /// Whether the command has a flag that only a rollout can obey.
     pub(crate) fn need_rollout(&self) -> bool {
         self.now || self.canary.as_ref().is_some_and(|canary| *canary != Canary::Off)
@@ -394,7 +394,8 @@ impl RolloutGates {
 pub struct StartFlags {
     /// The options for this start, and for the rollout that continues after a stop.
     pub options: RolloutDefaults,
-    pub gates: RolloutGates,
+    #[serde(rename = "gates")]
+    pub overrides: RolloutOverrides,
     /// Whether a stopped instance loses the stored options and the window that the start does not set.
     pub replaces_options: bool,
 }

@@ -17,7 +17,7 @@ pub use catch_up::Freeze;
 pub use change::Update;
 pub(crate) use moves::TargetPlacement;
 pub use steps::RolloutPlan;
-pub(crate) use steps::{Baseline, Purpose, Step, TaskStep, Track, Turn, TurnResult, Turns};
+pub(crate) use steps::{Baseline, Purpose, RolloutSubject, Step, TaskStep, Turn, TurnResult, Turns};
 pub use warnings::VersionWarning;
 
 use crate::flows::Flows;

@@ -96,7 +96,7 @@ impl Flows {
         self.specs().inherit(&mut instance, &stopped, &wanted, flags);
         let tried = self.specs().tried_spec(&stopped, &wanted);
         let kept_freeze = tried.and(stopped.change_freeze.clone());
-        instance.change_freeze = flags.gates.freeze.clone().or(kept_freeze).filter(|text| !text.is_empty());
+        instance.change_freeze = flags.overrides.freeze.clone().or(kept_freeze).filter(|text| !text.is_empty());
         match tried {
             Some(tried) => self.resume(ctx, instance, (tried, wanted), flags)?,
             None => self.start_at_once(ctx, instance, wanted),
@@ -132,7 +132,7 @@ impl Flows {
         ctx: ApplyContext,
         mut instance: Instance,
         (tried, wanted): (u32, Specification),
-        StartFlags { options, gates, .. }: &StartFlags,
+        StartFlags { options, overrides, .. }: &StartFlags,
     ) -> Result<(), Failure> {
         let (name, current) = (instance.name.clone(), instance.spec());
         let mut target = instance.specification(tried).into_owned();
@@ -141,12 +141,12 @@ impl Flows {
         let continued = instance
             .running_rollout()
             .filter(|it| {
-                it.spec() == tried && gates.canary.as_ref().is_none_or(|given| it.canary.as_ref() == Some(given))
+                it.spec() == tried && overrides.canary.as_ref().is_none_or(|given| it.canary.as_ref() == Some(given))
             })
             .map(|running| (running.options, running.now));
         let stored = UpgradeOptions { auto_rollback: target.auto_rollback, ..UpgradeOptions::default() };
         let (inherited, now) = continued.unwrap_or((instance.rollout_defaults.over(stored), false));
-        let (options, now) = (options.over(inherited), now || gates.now);
+        let (options, now) = (options.over(inherited), now || overrides.now);
         let to = if continued.is_some() || tried == current { tried } else { instance.add_spec(target.clone()) };
         if to != tried {
             let UpgradeOptions { auto_rollback, .. } = options;
@@ -170,7 +170,7 @@ impl Flows {
             self.instances.insert(instance);
         } else {
             let pending = instance.unfinished_rollout().and_then(Rollout::pending_canary);
-            let canary = gates.canary.as_ref().or(pending).or(instance.rollout_defaults.canary.as_ref());
+            let canary = overrides.canary.as_ref().or(pending).or(instance.rollout_defaults.canary.as_ref());
             let canary = canary
                 .filter(|it| **it != Canary::Off && self.specs().process_differs(&instance, current, to))
                 .cloned();

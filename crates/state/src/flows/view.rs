@@ -3,7 +3,7 @@
 use crate::flows::Flows;
 use crate::flows::catalog::Catalog;
 use crate::flows::exclusive::Leases;
-use crate::flows::rollout::{CatchUps, Track};
+use crate::flows::rollout::{CatchUps, RolloutSubject};
 use crate::flows::secrets::SecretResolver;
 use crate::flows::tables::{Apps, Instances};
 use crate::flows::tasks::Task;
@@ -186,14 +186,14 @@ impl TaskViews<'_> {
     /// Says why no wave brings a task the instance's specification or its secret values, if none does.
     fn held_back_reason(self, task: &Task) -> Option<String> {
         let (instance, node) = self.instances.get(&task.instance).zip(self.nodes.node(task.node))?;
-        let is_halted = |track| {
-            instance.active_rollout(track).is_none() && self.catch_ups.halted_rollout(instance, track).is_some()
+        let is_halted = |subject| {
+            instance.active_rollout(subject).is_none() && self.catch_ups.halted_rollout(instance, subject).is_some()
         };
         if self.catch_ups.is_frozen_behind(instance, task, node) {
             Some(format!("frozen at version {}", task.running_version()))
-        } else if is_halted(Track::Spec) && self.catch_ups.has_missed(instance, task) {
+        } else if is_halted(RolloutSubject::Spec) && self.catch_ups.has_missed(instance, task) {
             Some(format!("does not catch up with version {}, which has failed on too many workers", instance.version))
-        } else if is_halted(Track::Secrets) && self.resolver.awaits_secrets(task) {
+        } else if is_halted(RolloutSubject::Secrets) && self.resolver.awaits_secrets(task) {
             Some("keeps its secret values, because the new ones have failed on too many workers; `longshore secret put` tries again".to_owned())
         } else {
             None

@@ -60,7 +60,7 @@ impl<'a> RebootGate<'a> {
                     && let Some(name) = site_name(node, instance.site_label())
                 {
                     let tasks = sites.entry(name).or_default().tasks.entry(&task.instance).or_default();
-                    tasks.insert(node.id, gate.condition(instance, task, node));
+                    tasks.insert(node.id, gate.availability(instance, task, node));
                 }
             }
         }
@@ -114,7 +114,7 @@ impl<'a> RebootGate<'a> {
         }
         let site =
             site_name(node, instance.site_label()).and_then(|name| self.sites.get(&name)?.tasks.get(&*task.instance));
-        let obstacle = Operation::Reboot.obstacle(node.id, self.gate.condition(instance, task, node), site)?;
+        let obstacle = Operation::Reboot.obstacle(node.id, self.gate.availability(instance, task, node), site)?;
         self.gate.wait(&instance.name, obstacle)
     }
 }

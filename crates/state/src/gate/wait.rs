@@ -1,6 +1,6 @@
 //! Names what a closed gate waits for.
 
-use super::{Condition, Gate};
+use super::{Availability, Gate};
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::queue::Phase;
@@ -59,21 +59,21 @@ impl Wait {
 
 impl Gate<'_> {
     /// Names an [obstacle](super::Operation::obstacle) among the tasks of an instance.
-    pub(crate) fn wait(&self, instance: &str, (condition, worker): (Condition, NodeId)) -> Option<Wait> {
+    pub(crate) fn wait(&self, instance: &str, (availability, worker): (Availability, NodeId)) -> Option<Wait> {
         let task = || self.state.flows.tasks.at(instance, worker);
-        Some(match condition {
-            Condition::Rebooting => self.wait_for_reboot(worker),
-            Condition::InRun => Wait::for_task(WaitReason::ScheduledRun, self.running_reader(instance, worker)?),
-            Condition::Changing | Condition::OnTrial => {
+        Some(match availability {
+            Availability::Rebooting => self.wait_for_reboot(worker),
+            Availability::InRun => Wait::for_task(WaitReason::ScheduledRun, self.running_reader(instance, worker)?),
+            Availability::Changing | Availability::OnTrial => {
                 let wait = Wait::for_task(WaitReason::Change, task()?);
                 // Until the switch, the time is that of the old process.
                 let is_old =
-                    super::is_up(task()?) && (condition == Condition::Changing || !task()?.runs_desired_spec());
+                    super::is_up(task()?) && (availability == Availability::Changing || !task()?.runs_desired_spec());
                 if is_old { Wait { since_ms: None, ..wait } } else { wait }
             }
-            Condition::NotReady => Wait::for_task(WaitReason::NotReady, task()?),
-            Condition::Offline => Wait::for_task(WaitReason::NotConnected, task()?),
-            Condition::Idle | Condition::Ready => return None,
+            Availability::NotReady => Wait::for_task(WaitReason::NotReady, task()?),
+            Availability::Offline => Wait::for_task(WaitReason::NotConnected, task()?),
+            Availability::Idle | Availability::Ready => return None,
         })
     }
 

@@ -5,7 +5,7 @@
 //! support a higher one. A command that needs a higher level is rejected before it enters the log. The level never
 //! decreases, and an older binary refuses to run with it.
 //!
-//! The level gates every change to apply, so replaying an old log gives the old state. CONTRIBUTING.md has the
+//! Every change to apply needs a new level, so replaying an old log gives the old state. CONTRIBUTING.md has the
 //! checklist.
 
 use crate::command::Command;

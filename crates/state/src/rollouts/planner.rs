@@ -18,7 +18,7 @@
 
 use super::stage::{Skip, Stage};
 use crate::flows::rollout::TurnResult;
-use crate::gate::{Condition, Operation, Site};
+use crate::gate::{Availability, Operation, Site};
 use longshore_wire::NodeId;
 use std::collections::BTreeMap;
 
@@ -71,7 +71,7 @@ pub(super) struct Member<'a> {
     pub(super) site: Option<&'a str>,
     pub(super) stage: Stage,
     pub(super) position: Position,
-    pub(super) condition: Condition,
+    pub(super) availability: Availability,
     pub(super) can_be_canary: bool,
     /// Whether it has worked until an earlier attempt of this series changed it.
     pub(super) was_tried: bool,
@@ -262,7 +262,7 @@ pub(super) fn next_wave(input: &Input, tally: Tally) -> Wave {
     // Broken tasks go first, except as canaries, where they would prove nothing. The tasks of an earlier attempt are
     // used again, or else each retry would break one more site. The sort is stable.
     eligible.sort_by_key(|member| {
-        let is_ready = member.condition.is_ready();
+        let is_ready = member.availability.is_ready();
         (if is_testing { !is_ready && !member.was_tried } else { is_ready }, !is_testing && !member.was_tried)
     });
 
@@ -288,7 +288,7 @@ pub(super) fn waits_for_window(input: &Input) -> bool {
 }
 
 /// If only closed gates keep the next wave from starting: the workers of the tasks that wait, each with its obstacle.
-pub(super) fn closed_gates(input: &Input) -> Vec<(NodeId, (Condition, NodeId))> {
+pub(super) fn closed_gates(input: &Input) -> Vec<(NodeId, (Availability, NodeId))> {
     let is_idle = input.members.iter().all(|it| it.position != Position::InWave || !it.stage.is_active());
     let has_room = room(input, input.tally) > 0 && missing_canaries(input) != Some(0);
     if !is_idle || !has_room || next_wave(input, input.tally) != Wave::default() {
@@ -310,7 +310,7 @@ fn has_tasks_left(input: &Input, tally: Tally) -> bool {
     let sites = Sites::new(input);
     let catches_up_later = |member| {
         tally.passed + tally.failed > 0
-            && matches!(sites.obstacle(input.policy.operation(), member), Some((Condition::NotReady, _)))
+            && matches!(sites.obstacle(input.policy.operation(), member), Some((Availability::NotReady, _)))
     };
     let has_candidates = !candidates(input).all(catches_up_later);
     match missing_canaries(input) {
@@ -342,18 +342,18 @@ struct Sites<'a>(Option<BTreeMap<&'a str, Site>>);
 impl<'a> Sites<'a> {
     fn new(input: &Input<'a>) -> Self {
         let members =
-            input.members.iter().chain(&input.leaving).filter_map(|it| Some((it.worker, it.site?, it.condition)));
-        let returning = input.returning.iter().map(|(worker, site)| (*worker, *site, Condition::Rebooting));
+            input.members.iter().chain(&input.leaving).filter_map(|it| Some((it.worker, it.site?, it.availability)));
+        let returning = input.returning.iter().map(|(worker, site)| (*worker, *site, Availability::Rebooting));
         let mut sites = BTreeMap::<_, Site>::new();
-        for (worker, site, condition) in members.chain(returning) {
-            sites.entry(site).or_default().insert(worker, condition);
+        for (worker, site, availability) in members.chain(returning) {
+            sites.entry(site).or_default().insert(worker, availability);
         }
         Self(input.policy.spares_sites.then_some(sites))
     }
 
-    fn obstacle(&self, operation: Operation, member: &Member) -> Option<(Condition, NodeId)> {
+    fn obstacle(&self, operation: Operation, member: &Member) -> Option<(Availability, NodeId)> {
         let sites = self.0.as_ref()?;
-        operation.obstacle(member.worker, member.condition, member.site.and_then(|name| sites.get(name)))
+        operation.obstacle(member.worker, member.availability, member.site.and_then(|name| sites.get(name)))
     }
 
     /// Returns the workers of the first `limit` members that can change together.
@@ -363,7 +363,7 @@ impl<'a> Sites<'a> {
             if taken.len() < limit && self.obstacle(operation, member).is_none() {
                 taken.push(member.worker);
                 if let Some(site) = member.site.and_then(|name| self.0.as_mut()?.get_mut(name)) {
-                    site.take(member.worker, member.condition);
+                    site.take(member.worker, member.availability);
                 }
             }
         }

@@ -1,16 +1,16 @@
 //! Decides what an operator's command does to an instance: which rollout it starts, continues or is refused.
 
-use super::draft::{Draft, draft_context};
 use super::options::resolve_canary;
+use super::plan_builder::{PlanBuilder, draft_context};
 use super::stage::is_kept_since;
 use crate::command::Command;
 use crate::flows::Flows;
 use crate::flows::instances::check_settings;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{Canary, RolloutGates, UpgradeOptions, UpgradeTarget, WindowChange};
+use crate::flows::options::{Canary, RolloutOverrides, UpgradeOptions, UpgradeTarget, WindowChange};
 use crate::flows::record::Instance;
 use crate::flows::rollout::{
-    Baseline, Purpose, Rollout, RolloutPlan, Step, TaskStep, Track, TurnResult, Update, VersionWarning,
+    Baseline, Purpose, Rollout, RolloutPlan, RolloutSubject, Step, TaskStep, TurnResult, Update, VersionWarning,
 };
 use crate::flows::tasks::Task;
 use crate::machine::State;
@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 struct Change<'a> {
     desired: Specification,
     options: UpgradeOptions,
-    gates: &'a RolloutGates,
+    overrides: &'a RolloutOverrides,
     /// Whether the command names the version, which may then start on the data of a newer one.
     names_version: bool,
     /// Whether it names the placement, and so may end a task that has adopted a project.
@@ -36,28 +36,31 @@ struct Change<'a> {
 }
 
 pub(super) fn upgrade(
-    draft: &mut Draft,
+    builder: &mut PlanBuilder,
     target: UpgradeTarget,
     options: UpgradeOptions,
-    gates: &RolloutGates,
+    overrides: &RolloutOverrides,
 ) -> Result<(), Failure> {
     if target == UpgradeTarget::Previous {
-        set_freeze(draft, gates, false)?;
-        return roll_back(draft, UpgradeOptions { auto_rollback: false, ..options });
+        set_freeze(builder, overrides, false)?;
+        return roll_back(builder, UpgradeOptions { auto_rollback: false, ..options });
     }
-    let instance = draft.instance();
-    let version = draft.state.flows.apps.resolve_version(&instance, target).unwrap_or(instance.version);
+    let instance = builder.instance();
+    let version = builder.state.flows.apps.resolve_version(&instance, target).unwrap_or(instance.version);
     let desired = Specification { version, ..instance.base_spec() };
-    mark_rolled_back(draft, &|_, left| left.version > version)?;
-    change(draft, &Change { desired, options, gates, names_version: true, names_placement: false, is_upgrade: true })
+    mark_rolled_back(builder, &|_, left| left.version > version)?;
+    change(
+        builder,
+        &Change { desired, options, overrides, names_version: true, names_placement: false, is_upgrade: true },
+    )
 }
 
-pub(super) fn update(draft: &mut Draft, update: &Update) -> Result<(), Failure> {
-    let instance = draft.instance();
+pub(super) fn update(builder: &mut PlanBuilder, update: &Update) -> Result<(), Failure> {
+    let instance = builder.instance();
     if update.expected.is_some_and(|expected| expected != instance.spec_revision()) {
         return Err(conflict(format!("the instance '{}' was modified concurrently; try again", instance.name)));
     }
-    let desired = draft.state.flows.updated_spec(&instance, update)?;
+    let desired = builder.state.flows.updated_spec(&instance, update)?;
     let defaults = update.rollout_defaults.as_ref().unwrap_or(&instance.rollout_defaults);
     let window = match &update.window {
         Some(WindowChange::Set(window)) => Some(window),
@@ -66,46 +69,53 @@ pub(super) fn update(draft: &mut Draft, update: &Update) -> Result<(), Failure> 
     };
     check_settings(window, defaults, desired.when_lost)?;
     let managed_by = update.managed_by.as_ref().or(instance.managed_by.as_ref());
-    draft.push(Step::Configure(managed_by.cloned(), defaults.clone(), window.cloned()))?;
-    let Update { options, gates, .. } = update;
+    builder.push(Step::Configure(managed_by.cloned(), defaults.clone(), window.cloned()))?;
+    let Update { options, overrides, .. } = update;
     // A canary that the command stores is no reason to refuse its change of placement.
-    let only_stores_canary = update.rollout_defaults.as_ref().is_some_and(|stored| stored.canary == gates.canary)
-        && (!(update.changes_spec() || gates.now)
-            || !draft.state.flows.specs().work_differs(&instance, &instance.specification(instance.spec()), &desired));
-    let gates = &RolloutGates {
-        canary: gates.canary.clone().filter(|_| !only_stores_canary),
+    let only_stores_canary = update.rollout_defaults.as_ref().is_some_and(|stored| stored.canary == overrides.canary)
+        && (!(update.changes_spec() || overrides.now)
+            || !builder.state.flows.specs().work_differs(
+                &instance,
+                &instance.specification(instance.spec()),
+                &desired,
+            ));
+    let overrides = &RolloutOverrides {
+        canary: overrides.canary.clone().filter(|_| !only_stores_canary),
         // A selector that the command stores must end when it is no longer stored.
-        freeze: gates.freeze.clone().filter(|given| Some(given) != defaults.freeze.as_ref()),
-        now: gates.now,
+        freeze: overrides.freeze.clone().filter(|given| Some(given) != defaults.freeze.as_ref()),
+        now: overrides.now,
     };
     // The options of a command that only stores them, or only sets the window, start no rollout.
     let continues_rollout = update.rollout_defaults.is_none() && instance.running_rollout().is_some();
-    if update.changes_settings() && !update.changes_spec() && !gates.need_rollout() && !continues_rollout {
-        return set_freeze(draft, gates, false);
+    if update.changes_settings() && !update.changes_spec() && !overrides.need_rollout() && !continues_rollout {
+        return set_freeze(builder, overrides, false);
     }
     let names_placement = update.selector.is_some() || update.on.is_some() || update.per.is_some();
     let names_version = update.version.is_some();
-    change(draft, &Change { desired, options: *options, gates, names_version, names_placement, is_upgrade: false })
+    change(
+        builder,
+        &Change { desired, options: *options, overrides, names_version, names_placement, is_upgrade: false },
+    )
 }
 
 /// Promotes a rollout. Unless `force` is set, its canaries must still show that the target works.
-pub(super) fn promote(draft: &mut Draft, force: bool) -> Result<(), Failure> {
-    let instance = draft.instance();
+pub(super) fn promote(builder: &mut PlanBuilder, force: bool) -> Result<(), Failure> {
+    let instance = builder.instance();
     let name = &instance.name;
     let Some(rollout) = instance.rollout.as_ref().filter(|rollout| rollout.awaits_promotion()) else {
         return Err(conflict(format!(
             "cannot promote '{name}': no rollout is waiting for promotion; see `longshore flow show {name}`"
         )));
     };
-    if !force && let Some(problem) = canary_problem(&draft.state.flows, &instance, rollout) {
+    if !force && let Some(problem) = canary_problem(&builder.state.flows, &instance, rollout) {
         let advice = format!("run `longshore flow rollback {name}`, or promote with --force");
         return Err(conflict(format!("cannot promote '{name}': {problem}; {advice}")));
     }
-    draft.push_where(TaskStep::Record(Track::Spec, TurnResult::Accepted), &|state, task| {
-        let result = task.turn_since(Track::Spec, rollout.revision).and_then(|turn| turn.result);
+    builder.push_where(TaskStep::Record(RolloutSubject::Spec, TurnResult::Accepted), &|state, task| {
+        let result = task.turn_since(RolloutSubject::Spec, rollout.revision).and_then(|turn| turn.result);
         force && result == Some(TurnResult::Passed) && state.flows.verdicts().of(task).fault().is_some()
     })?;
-    draft.push(Step::Promote)
+    builder.push(Step::Promote)
 }
 
 /// Plans the first waves of the rollouts that a change of a secret starts.
@@ -118,7 +128,7 @@ pub(super) fn change_secret(state: &State, command: &Command) -> Result<Vec<Roll
         // With a wrong value, a server may exit with code 0.
         let long_running = is_long_running(&state.flows, instance);
         let spec = Specification { long_running, ..instance.specification(instance.spec()).into_owned() };
-        let plan = Draft::plan(&after, &instance.name, |draft| define(draft, instance.spec(), spec))?;
+        let plan = PlanBuilder::plan(&after, &instance.name, |builder| define(builder, instance.spec(), spec))?;
         plans.push(RolloutPlan { based_on: state.nodes().last_revision, ..plan });
     }
     Ok(plans)
@@ -129,7 +139,7 @@ pub(super) fn canary_problem(flows: &Flows, instance: &Instance, rollout: &Rollo
     let others_keep_running = is_long_running(flows, instance);
     let mut lack_of_proof = Some("no canary task is left".to_owned());
     for (task, node) in flows.placed_tasks(instance).filter(|(task, _)| task.spec() == rollout.spec()) {
-        let Some(turn) = task.turn_since(Track::Spec, rollout.first_revision) else { continue };
+        let Some(turn) = task.turn_since(RolloutSubject::Spec, rollout.first_revision) else { continue };
         let describe = |problem: &str| format!("the canary task {} on '{}' {problem}", task.id, node.name);
         let verdict = flows.verdicts().of(task);
         let failure = match &verdict {
@@ -157,10 +167,10 @@ pub(super) fn canary_problem(flows: &Flows, instance: &Instance, rollout: &Rollo
     lack_of_proof
 }
 
-fn roll_back(draft: &mut Draft, options: UpgradeOptions) -> Result<(), Failure> {
-    let instance = draft.instance();
+fn roll_back(builder: &mut PlanBuilder, options: UpgradeOptions) -> Result<(), Failure> {
+    let instance = builder.instance();
     if instance.rolls_back_secrets() {
-        return draft.push(Step::BeginSecretRollback(options));
+        return builder.push(Step::BeginSecretRollback(options));
     }
     let name = &instance.name;
     let advice = format!("choose one with `longshore flow upgrade {name} --to VERSION`");
@@ -173,45 +183,45 @@ fn roll_back(draft: &mut Draft, options: UpgradeOptions) -> Result<(), Failure> 
     let Some(to) = instance.rollback_spec() else {
         return Err(conflict(format!("the instance '{name}' has no previous version; {advice}")));
     };
-    draft.state.flows.check_keeps_adopted(&instance, to)?;
-    mark_rolled_back(draft, &|number, _| number != to)?;
-    draft.choose(to)?;
+    builder.state.flows.check_keeps_adopted(&instance, to)?;
+    mark_rolled_back(builder, &|number, _| number != to)?;
+    builder.choose(to)?;
     if instance.running_rollout().is_none_or(|running| running.spec() != to || !running.is_rollback) {
         // A rollback may overcommit a worker: refusing it would leave a faulty version running.
-        draft.state.flows.check_target(&instance, to)?;
-        draft.push(Step::Begin(to, Purpose::Rollback, None))?;
+        builder.state.flows.check_target(&instance, to)?;
+        builder.push(Step::Begin(to, Purpose::Rollback, None))?;
     }
-    draft.push(Step::SetOptions(options, false))
+    builder.push(Step::SetOptions(options, false))
 }
 
 /// Marks the current specification and the target of the unfinished rollout, if the operator goes back from them.
-fn mark_rolled_back(draft: &mut Draft, is_left: &dyn Fn(u32, &Specification) -> bool) -> Result<(), Failure> {
-    let instance = draft.instance();
+fn mark_rolled_back(builder: &mut PlanBuilder, is_left: &dyn Fn(u32, &Specification) -> bool) -> Result<(), Failure> {
+    let instance = builder.instance();
     let in_use = instance.unfinished_rollout().map(Rollout::spec).into_iter().chain([instance.spec()]);
     let mut left = in_use.filter(|number| is_left(*number, &instance.specification(*number)));
-    left.try_for_each(|number| draft.set_warning(number, Some(VersionWarning::RolledBack)))
+    left.try_for_each(|number| builder.set_warning(number, Some(VersionWarning::RolledBack)))
 }
 
 /// Starts a rollout, or gives the running one to the same target the command's options.
-fn change(draft: &mut Draft, change: &Change) -> Result<(), Failure> {
-    let Change { options, gates, .. } = *change;
-    let mut instance = Instance::clone(&draft.instance());
+fn change(builder: &mut PlanBuilder, change: &Change) -> Result<(), Failure> {
+    let Change { options, overrides, .. } = *change;
+    let mut instance = Instance::clone(&builder.instance());
     let to = instance.find_or_add_spec(BTreeMap::new(), change.desired.clone());
     let is_new_target = to != instance.spec() && instance.unfinished_rollout().is_none_or(|last| last.spec() != to);
-    set_freeze(draft, gates, is_new_target)?;
-    instance.change_freeze.clone_from(&draft.instance().change_freeze);
+    set_freeze(builder, overrides, is_new_target)?;
+    instance.change_freeze.clone_from(&builder.instance().change_freeze);
     let running = instance.running_rollout().filter(|running| running.spec() == to);
-    let now = gates.now || running.is_some_and(|running| running.now);
+    let now = overrides.now || running.is_some_and(|running| running.now);
     if !running.is_some_and(Rollout::is_rollback) {
-        define(draft, to, with_protections(&draft.state.flows, &instance, to, change, now))?;
+        define(builder, to, with_protections(&builder.state.flows, &instance, to, change, now))?;
     }
     if change.names_version {
-        draft.choose(to)?;
+        builder.choose(to)?;
     } else if running.is_none() {
-        check_keeps_version(&draft.state.flows, &instance, &change.desired)?;
+        check_keeps_version(&builder.state.flows, &instance, &change.desired)?;
     }
     if let Some(running) = running
-        && keeps_canary(&draft.state.flows, &instance, running, gates.canary.as_ref())?
+        && keeps_canary(&builder.state.flows, &instance, running, overrides.canary.as_ref())?
     {
         // Unlike an update, an upgrade inherits no stored option here.
         if change.is_upgrade && options.auto_rollback && running.is_rollback {
@@ -221,30 +231,30 @@ fn change(draft: &mut Draft, change: &Change) -> Result<(), Failure> {
             )));
         }
         let auto_rollback = options.auto_rollback && !running.is_rollback;
-        return draft.push(Step::SetOptions(UpgradeOptions { auto_rollback, ..options }, now));
+        return builder.push(Step::SetOptions(UpgradeOptions { auto_rollback, ..options }, now));
     }
 
-    let flows: &Flows = &draft.state.flows;
+    let flows: &Flows = &builder.state.flows;
     let Some(purpose) = purpose(flows, &instance, to, change) else { return Ok(()) };
     flows.check_target(&instance, to)?;
     if !change.names_placement && instance.running_rollout().is_none() {
         flows.check_keeps_adopted(&instance, to)?;
     }
     flows.check_room(&instance, to)?;
-    let canary = resolve_canary(flows, &instance, to, gates.canary.as_ref())?;
-    draft.push(Step::Begin(to, purpose, canary))?;
-    draft.push(Step::SetOptions(options, now))
+    let canary = resolve_canary(flows, &instance, to, overrides.canary.as_ref())?;
+    builder.push(Step::Begin(to, purpose, canary))?;
+    builder.push(Step::SetOptions(options, now))
 }
 
 /// The purpose of the rollout that a command starts; `None` if every connected task has what it asks for.
 fn purpose(flows: &Flows, instance: &Instance, to: u32, change: &Change) -> Option<Purpose> {
-    let now = change.gates.now;
+    let now = change.overrides.now;
     let freeze = instance.freeze();
     let is_behind = |task: &Task| {
         task.has_newer_data() || task.phase().is_some_and(|phase| phase.is_failure() || (now && phase == Phase::Staged))
     };
     let is_retried = |task: &Task| {
-        (is_behind(task) && (change.is_upgrade || change.gates.need_rollout()))
+        (is_behind(task) && (change.is_upgrade || change.overrides.need_rollout()))
             || (task.has_failed_adoption() && change.names_version)
     };
     let retries_tasks = flows.placed_tasks(instance).any(|(task, node)| is_retried(task) && !freeze.matches(node));
@@ -261,12 +271,12 @@ fn purpose(flows: &Flows, instance: &Instance, to: u32, change: &Change) -> Opti
 }
 
 /// Applies a command's own freeze. That of an earlier command ends with the next change.
-fn set_freeze(draft: &mut Draft, gates: &RolloutGates, is_new_target: bool) -> Result<(), Failure> {
-    let current = draft.instance().change_freeze.clone();
+fn set_freeze(builder: &mut PlanBuilder, overrides: &RolloutOverrides, is_new_target: bool) -> Result<(), Failure> {
+    let current = builder.instance().change_freeze.clone();
     let kept = current.clone().filter(|_| !is_new_target);
-    let selector = gates.freeze.clone().or(kept).filter(|text| !text.is_empty());
+    let selector = overrides.freeze.clone().or(kept).filter(|text| !text.is_empty());
     selector.as_deref().map(Selector::parse_for_flow).transpose()?;
-    if selector == current { Ok(()) } else { draft.push(Step::SetFreeze(selector)) }
+    if selector == current { Ok(()) } else { builder.push(Step::SetFreeze(selector)) }
 }
 
 /// Whether a running rollout already does what the given canary asks for. Another one starts the rollout again.
@@ -312,7 +322,8 @@ fn with_protections(flows: &Flows, instance: &Instance, to: u32, change: &Change
             spec.auto_rollback = auto_rollback;
         }
     }
-    if flows.level() >= GATE && (change.gates.now || flows.specs().work_differs(instance, &instance.base_spec(), &spec))
+    if flows.level() >= GATE
+        && (change.overrides.now || flows.specs().work_differs(instance, &instance.base_spec(), &spec))
     {
         spec.outside_plan = flows.catch_ups().frozen_workers(instance);
     }
@@ -361,11 +372,11 @@ fn check_keeps_version(flows: &Flows, instance: &Instance, desired: &Specificati
     )))
 }
 
-fn define(draft: &mut Draft, number: u32, spec: Specification) -> Result<(), Failure> {
-    if draft.instance().specs.get(&number) == Some(&spec) {
+fn define(builder: &mut PlanBuilder, number: u32, spec: Specification) -> Result<(), Failure> {
+    if builder.instance().specs.get(&number) == Some(&spec) {
         return Ok(());
     }
-    draft.push(Step::DefineSpec(number, Box::new(spec)))
+    builder.push(Step::DefineSpec(number, Box::new(spec)))
 }
 
 fn conflict(message: String) -> Failure {

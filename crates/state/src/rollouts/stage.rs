@@ -12,7 +12,7 @@
 
 use crate::flows::Flows;
 use crate::flows::record::AppVersion;
-use crate::flows::rollout::{Baseline, Track};
+use crate::flows::rollout::{Baseline, RolloutSubject};
 use crate::flows::tasks::Task;
 use crate::flows::view::secrets_change_reason;
 use crate::nodes::record::Node;
@@ -75,7 +75,7 @@ pub(super) struct Attempt<'a> {
     pub(super) flows: &'a Flows,
     pub(super) task: &'a Task,
     pub(super) node: &'a Node,
-    pub(super) track: Track,
+    pub(super) subject: RolloutSubject,
     pub(super) baseline: Baseline,
     /// A process that started before this revision has been kept, so its earlier failures are not the change's.
     pub(super) since: u64,
@@ -103,8 +103,8 @@ impl Attempt<'_> {
             _ if self.node.is_disconnected() && task.is_adopting() => self.until_deadline(Stage::Switching, timers),
             _ if self.node.is_disconnected() => Stage::Skipped(Skip::Offline),
             Some((Phase::Downloading | Phase::Preparing, change)) => self.preparing(change, timers),
-            Some((Phase::Staged, _)) if task.has_current_terms() => Stage::Staged,
-            Some((Phase::Due, _)) if task.has_current_terms() && task.waits_for_wave() => Stage::Staged,
+            Some((Phase::Staged, _)) if task.has_current_switch_policy() => Stage::Staged,
+            Some((Phase::Due, _)) if task.has_current_switch_policy() && task.waits_for_wave() => Stage::Staged,
             // A worker before 0.5.0 cannot stage, so a change that waits for its wave is not sent to it.
             None if task.waits_for_wave() && !self.flows.nodes().can_stage(task.node) => Stage::Staged,
             // The worker has yet to acknowledge what it was sent.
@@ -217,9 +217,9 @@ impl Attempt<'_> {
             let is_overdue = timers.poll(Timer::Lost(task.revision, node.id)) >= lost_deadline_ms;
             return Stage::Skipped(Skip::Lost { is_overdue });
         }
-        let timer = match self.track {
-            Track::Spec => Timer::InWave(task.revision, node.id),
-            Track::Secrets => Timer::InSecretsWave(task.revision, node.id),
+        let timer = match self.subject {
+            RolloutSubject::Spec => Timer::InWave(task.revision, node.id),
+            RolloutSubject::Secrets => Timer::InSecretsWave(task.revision, node.id),
         };
         if timers.poll(timer) < ready_deadline_ms {
             return stage;

@@ -38,7 +38,7 @@ fn a_failed_widening_is_rolled_back_unless_that_may_end_an_adopted_project() {
     assert!(adopting.tasks().len() > 1);
 
     let (to, options) = (UpgradeTarget::Previous, UpgradeOptions::default());
-    let rollback = Command::Upgrade { instance: "a".into(), to, options, gates: Default::default() };
+    let rollback = Command::Upgrade { instance: "a".into(), to, options, overrides: Default::default() };
     assert!(adopting.state.plan_change(&rollback, 0).is_err_and(|it| it.message.contains("would end task")));
 
     let narrow = Update { instance: "a".into(), selector: Some("name=w0".into()), ..Update::default() };
@@ -85,7 +85,7 @@ fn no_rollback_ends_a_task_whose_worker_was_lost_after_its_adoption_was_released
     assert!(advance(state, 80_000), "the leader takes the release back");
 
     let to = UpgradeTarget::Previous;
-    let rollback = Command::Upgrade { instance: "a".into(), to, options, gates: Default::default() };
+    let rollback = Command::Upgrade { instance: "a".into(), to, options, overrides: Default::default() };
     assert!(state.plan_change(&rollback, 0).is_err_and(|it| it.message.contains("would end task")));
     commit(state, connected(1, NodeState::Ready)).unwrap();
     report_hand_run(state);

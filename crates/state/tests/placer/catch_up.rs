@@ -14,8 +14,8 @@ fn after_return(level: u32) -> State {
     fixture.run(start("a", "all", ""));
     fixture.deploy("scratch");
     fixture.run(connected(1, NodeState::NotConnected));
-    let (options, gates) = Default::default();
-    fixture.run(Command::Upgrade { instance: "a".into(), to: UpgradeTarget::Newest, options, gates });
+    let (options, overrides) = Default::default();
+    fixture.run(Command::Upgrade { instance: "a".into(), to: UpgradeTarget::Newest, options, overrides });
     fixture.finish_rollout("a");
 
     let mut state = fixture.state;

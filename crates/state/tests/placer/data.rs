@@ -195,7 +195,7 @@ fn instance_that_becomes_pinned_waits_for_its_data() {
         instance: "db".into(),
         to: UpgradeTarget::Newest,
         options: UpgradeOptions::default(),
-        gates: Default::default(),
+        overrides: Default::default(),
     };
     assert_eq!(commit(&mut fixture.state, upgrade).unwrap_err().code, Code::Conflict);
     fixture.stop("db");

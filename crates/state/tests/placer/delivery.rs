@@ -174,7 +174,7 @@ fn crash_behind_a_local_rollback_is_recorded_with_its_exit_code() {
     let state = &mut running(1, LEVEL);
     let options = UpgradeOptions { auto_rollback: true, ..UpgradeOptions::default() };
     let to = UpgradeTarget::Version(1);
-    commit(state, Command::Upgrade { instance: "i".into(), to, options, gates: Default::default() }).unwrap();
+    commit(state, Command::Upgrade { instance: "i".into(), to, options, overrides: Default::default() }).unwrap();
     let revision = task(state, 0).revision;
     report(state, 0, 0, json!({"deployment": {"version": 1, "started_revision": revision}}));
     let last_event = state.last_event_id();

@@ -4,14 +4,19 @@ use super::fixture::Fixture;
 use super::{EPOCH, commit, connected, id, start};
 use longshore_state::gate::{RebootGate, WaitReason};
 use longshore_state::queue::{Action, Job, QueueCommand};
-use longshore_state::{Canary, Command, Deadlines, RolloutGates, State, UpgradeTarget};
+use longshore_state::{Canary, Command, Deadlines, RolloutOverrides, State, UpgradeTarget};
 use longshore_wire::task::NodeState;
 use longshore_wire::{Digest, RequestId};
 use serde_json::json;
 
 fn upgrade(version: u32, canary: Option<Canary>) -> Command {
-    let gates = RolloutGates { canary, ..RolloutGates::default() };
-    Command::Upgrade { instance: "a".into(), to: UpgradeTarget::Version(version), options: Default::default(), gates }
+    let overrides = RolloutOverrides { canary, ..RolloutOverrides::default() };
+    Command::Upgrade {
+        instance: "a".into(),
+        to: UpgradeTarget::Version(version),
+        options: Default::default(),
+        overrides,
+    }
 }
 
 #[test]

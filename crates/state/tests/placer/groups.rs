@@ -158,7 +158,7 @@ fn updates_and_rollbacks_regroup_without_restarting_the_tasks_that_stay() {
         instance: "db".into(),
         to: UpgradeTarget::Previous,
         options: UpgradeOptions::default(),
-        gates: Default::default(),
+        overrides: Default::default(),
     };
     for (change, expected) in [
         (update("1", "site", ""), "db@w0 db@w2"),

@@ -22,7 +22,7 @@ fn store(min_ready_ms: u64) -> Command {
 
 fn upgrade(min_ready_ms: Option<u64>) -> Command {
     let options = UpgradeOptions { min_ready_ms, ..UpgradeOptions::default() };
-    Command::Upgrade { instance: "a".into(), to: UpgradeTarget::Newest, options, gates: Default::default() }
+    Command::Upgrade { instance: "a".into(), to: UpgradeTarget::Newest, options, overrides: Default::default() }
 }
 
 /// One task with a stored `min_ready` of one second, and a newer version of its app.

@@ -24,7 +24,7 @@ fn machines() -> Fixture {
 }
 
 fn upgrade(to: UpgradeTarget) -> Command {
-    Command::Upgrade { instance: "a".into(), to, options: UpgradeOptions::default(), gates: Default::default() }
+    Command::Upgrade { instance: "a".into(), to, options: UpgradeOptions::default(), overrides: Default::default() }
 }
 
 #[track_caller]

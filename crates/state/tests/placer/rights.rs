@@ -68,7 +68,7 @@ fn worker_that_stays_on_an_old_version_loses_its_rights() {
         (TopicRight::ALL.map(|right| flows.check_topic_right(task, "sales", right).is_ok()), flows.key_scope(task))
     };
     let (to, options) = (UpgradeTarget::Newest, UpgradeOptions::default());
-    fixture.run(Command::Upgrade { instance: "till".into(), to, options, gates: Default::default() });
+    fixture.run(Command::Upgrade { instance: "till".into(), to, options, overrides: Default::default() });
     assert_eq!(rights(&fixture), ([true; 3], KeyScope::App), "the rollout has not finished");
     fixture.finish_rollout("till");
     assert_eq!(rights(&fixture), ([false, true, false], KeyScope::Site));

@@ -84,7 +84,7 @@ impl Simulation {
                 instance,
                 to: UpgradeTarget::Version([1, 2][random % 2]),
                 options: UpgradeOptions::default(),
-                gates: Default::default(),
+                overrides: Default::default(),
             }),
             6 => {
                 if let Some(task) = task {
@@ -103,7 +103,7 @@ impl Simulation {
                 instance,
                 to: UpgradeTarget::Previous,
                 options: UpgradeOptions::default(),
-                gates: Default::default(),
+                overrides: Default::default(),
             }),
             _ if self.partitioned[worker] => (),
             28..36 => self.reconcile_worker(worker, random),

@@ -86,7 +86,7 @@ fn replaced_process_retains_topic_access_until_it_exits() {
             instance: "i".into(),
             to: UpgradeTarget::Newest,
             options: UpgradeOptions::default(),
-            gates: Default::default(),
+            overrides: Default::default(),
         },
     );
     assert_eq!(allowed(&state), [true, true, false]);

@@ -2,7 +2,8 @@
 
 use super::{Line, Runner, task_state};
 use longshore_state::{
-    Assignment, Command, DesiredInstanceState, Move, RolloutGates, Update, UpgradeOptions, UpgradeTarget, WindowChange,
+    Assignment, Command, DesiredInstanceState, Move, RolloutOverrides, Update, UpgradeOptions, UpgradeTarget,
+    WindowChange,
 };
 use longshore_wire::TaskId;
 use longshore_wire::deployment::{Change, Deployment, DeploymentStatus, Download, Window};
@@ -25,7 +26,7 @@ fn update(instance: String, line: &Line, options: UpgradeOptions) -> Command {
         on: text("on"),
         selector: text("where"),
         options,
-        gates: gates(line),
+        overrides: overrides(line),
         window: text("window").map(|cron| WindowChange::Set(Window { cron, length_ms: 1000, time_zone: "UTC".into() })),
         ..Update::default()
     }))
@@ -43,8 +44,8 @@ pub(super) fn schedule(line: &Line) -> Option<Schedule> {
 
 /// Parses the script options that control what a rollout waits for: `canary=SELECTOR|N` picks the tasks that change
 /// first, and `now=yes` ignores the maintenance window.
-fn gates(line: &Line) -> RolloutGates {
-    RolloutGates {
+fn overrides(line: &Line) -> RolloutOverrides {
+    RolloutOverrides {
         canary: line.options.get("canary").map(|text| text.parse().unwrap()),
         now: line.option("now") == "yes",
         freeze: line.options.get("freeze").cloned(),
@@ -103,9 +104,11 @@ impl Runner {
                 instance,
                 to: line.option("to").parse().map_or(UpgradeTarget::Newest, UpgradeTarget::Version),
                 options,
-                gates: gates(line),
+                overrides: overrides(line),
             },
-            "rollback" => Command::Upgrade { instance, to: UpgradeTarget::Previous, options, gates: gates(line) },
+            "rollback" => {
+                Command::Upgrade { instance, to: UpgradeTarget::Previous, options, overrides: overrides(line) }
+            }
             "promote" => Command::Promote { instance, force: line.option("force") == "yes" },
             "update" => update(instance, line, options),
             "worker-level" => Command::SetWorkerLevel {

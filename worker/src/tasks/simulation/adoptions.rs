@@ -13,7 +13,7 @@ use super::site::Site;
 use super::world::{REPORT_MS, World};
 use super::{MAX_SITES, START_UNIX_MS, reboots};
 use longshore_state::{
-    Batch, Command, InstanceSpec, RolloutDefaults, RolloutGates, Update, UpgradeOptions, UpgradeTarget,
+    Batch, Command, InstanceSpec, RolloutDefaults, RolloutOverrides, Update, UpgradeOptions, UpgradeTarget,
 };
 
 /// What these invariants remember of earlier steps.
@@ -111,7 +111,7 @@ fn act(operator: &mut Operator, options: UpgradeOptions) {
         }
         8 | 9 if !operator.world.state().flows().instance(TILL).unwrap().rolls_back_secrets() => {
             let (instance, to) = (TILL.to_owned(), UpgradeTarget::Previous);
-            operator.send(Command::Upgrade { instance, to, options, gates: RolloutGates::default() });
+            operator.send(Command::Upgrade { instance, to, options, overrides: RolloutOverrides::default() });
             operator.allow_return_to(TILL, 0);
         }
         10 => {

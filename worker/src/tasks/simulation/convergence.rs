@@ -23,8 +23,8 @@ use super::site::Host;
 use super::task::Task as WorkerTask;
 use super::world::World;
 use longshore_state::{
-    Batch, Canary, Command, DesiredInstanceState, Instance, Rollout, RolloutDefaults, RolloutGates, RolloutState, Task,
-    Update, UpgradeOptions, UpgradeTarget,
+    Batch, Canary, Command, DesiredInstanceState, Instance, Rollout, RolloutDefaults, RolloutOverrides, RolloutState,
+    Task, Update, UpgradeOptions, UpgradeTarget,
 };
 use longshore_wire::deployment::{NO_SECRET_VALUE, Phase};
 use longshore_wire::kv::KvRequest;
@@ -288,7 +288,7 @@ fn thaw(operator: &mut Operator) {
         let update = Update {
             instance: name.to_owned(),
             rollout_defaults: Some(RolloutDefaults { freeze: None, ..stored }),
-            gates: RolloutGates { freeze: Some(String::new()), ..RolloutGates::default() },
+            overrides: RolloutOverrides { freeze: Some(String::new()), ..RolloutOverrides::default() },
             ..Update::default()
         };
         assert!(operator.send(Command::Update(Box::new(update))));
@@ -364,9 +364,9 @@ fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
         // The ledger's version works, but a till may still take its machine down.
         auto_rollback: instance == TILL && !is_rolling_back,
     };
-    let gates = RolloutGates { canary: Some(Canary::Off), now: true, freeze: None };
+    let overrides = RolloutOverrides { canary: Some(Canary::Off), now: true, freeze: None };
     let (instance, to) = (instance.to_owned(), UpgradeTarget::Version(version));
-    if operator.roll_out(Command::Upgrade { instance: instance.clone(), to, options, gates: gates.clone() }) {
+    if operator.roll_out(Command::Upgrade { instance: instance.clone(), to, options, overrides: overrides.clone() }) {
         return;
     }
     let world = &*operator.world;
@@ -374,7 +374,7 @@ fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
     let needs_printer = world.state().flows().instance(&instance).unwrap().selector == PRINTER_LABEL;
     assert!(needs_printer && !has_printer, "an upgrade is refused");
     let (version, selector) = (Some(version), Some(String::new()));
-    let update = Update { instance, version, selector, options, gates, ..Update::default() };
+    let update = Update { instance, version, selector, options, overrides, ..Update::default() };
     assert!(operator.roll_out(Command::Update(Box::new(update))));
 }
 

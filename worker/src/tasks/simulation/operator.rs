@@ -9,7 +9,7 @@ use super::site::{Host, Site};
 use super::world::{REPORT_MS, RESTART_MS, World};
 use longshore_state::{
     Batch, Canary, Command, DesiredInstanceState, Distribution, InstanceSpec, Reply, Rollout, RolloutDefaults,
-    RolloutGates, Sealed, SecretCommand, SecretName, State, UpgradeOptions, UpgradeTarget,
+    RolloutOverrides, Sealed, SecretCommand, SecretName, State, UpgradeOptions, UpgradeTarget,
 };
 use longshore_wire::Labels;
 use longshore_wire::data::DataPolicy;
@@ -78,11 +78,11 @@ impl<'a> Operator<'a> {
 
     /// Sends an upgrade or an update. If the cluster accepts it, its canary must take effect.
     pub(super) fn roll_out(&mut self, command: Command) -> bool {
-        let (name, version, options, gates) = match &command {
-            Command::Upgrade { instance, to: UpgradeTarget::Version(version), options, gates } => {
-                (instance, Some(*version), options, gates)
+        let (name, version, options, overrides) = match &command {
+            Command::Upgrade { instance, to: UpgradeTarget::Version(version), options, overrides } => {
+                (instance, Some(*version), options, overrides)
             }
-            Command::Update(update) => (&update.instance, update.version, &update.options, &update.gates),
+            Command::Update(update) => (&update.instance, update.version, &update.options, &update.overrides),
             other => panic!("{other:?} starts no rollout"),
         };
         let before = self.world.state().without_outcomes();
@@ -91,7 +91,7 @@ impl<'a> Operator<'a> {
         if before.check_command(&command).is_err() || !self.send(command.clone()) {
             return false;
         }
-        if gates.now && name == TILL {
+        if overrides.now && name == TILL {
             let (freeze, sites) = (self.world.state().flows().instance(TILL).unwrap().freeze(), &self.world.sites);
             let frozen =
                 (0..sites.len()).filter(|site| freeze.matches(before.nodes().node(sites[*site].host.node).unwrap()));
@@ -102,13 +102,13 @@ impl<'a> Operator<'a> {
         if let Some(oldest) = if options.auto_rollback { Some(0) } else { version } {
             self.allow_return_to(name, oldest);
         }
-        if gates.canary.as_ref().is_some_and(|canary| *canary != Canary::Off) && !self.world.had_legacy_rules() {
+        if overrides.canary.as_ref().is_some_and(|canary| *canary != Canary::Off) && !self.world.had_legacy_rules() {
             let plan = before.plan_change(&command, 0).unwrap().1.remove(0);
             let rollout = self.world.state().flows().instance(name).unwrap().rollout.as_ref();
             let earlier = before.flows().instance(name).unwrap().rollout.as_ref().map(|last| last.revision);
             // A canary that already runs the target, and fails with it, starts the automatic rollback at once.
             let has_failed = |rollout: &Rollout| rollout.is_rollback() && Some(rollout.revision) != earlier;
-            let has_canary = rollout.is_some_and(|rollout| rollout.canary == gates.canary || has_failed(rollout));
+            let has_canary = rollout.is_some_and(|rollout| rollout.canary == overrides.canary || has_failed(rollout));
             // An offline site that is unfrozen catches up later, and a catch-up has no canary.
             let freeze = before.flows().instance(name).unwrap().freeze();
             let mut restarted = plan.restart.iter().map(|worker| before.nodes().node(*worker).unwrap());
@@ -270,7 +270,7 @@ impl<'a> Operator<'a> {
             instance: instance.to_owned(),
             to: UpgradeTarget::Previous,
             options: UpgradeOptions { auto_rollback: false, ..self.random_options() },
-            gates: RolloutGates::default(),
+            overrides: RolloutOverrides::default(),
         };
         match (self.send(command), is_announced) {
             (true, true) => self.allow_older_values(instance),

@@ -10,7 +10,7 @@ use super::site::Site;
 use super::world::World;
 use super::{interruptions, reboots, stops};
 use longshore_state::{
-    Canary, Command, DesiredInstanceState, RolloutGates, RolloutState, SecretName, Update, UpgradeTarget, WhenLost,
+    Canary, Command, DesiredInstanceState, RolloutOverrides, RolloutState, SecretName, Update, UpgradeTarget, WhenLost,
     WindowChange,
 };
 use longshore_wire::level::{CURRENT, SAFE_CHANGES};
@@ -192,7 +192,7 @@ fn random_secret(World { random, sites, .. }: &mut World) -> SecretName {
 }
 
 /// Picks a random canary and freeze for a rollout, and whether it ignores the maintenance window.
-fn random_gates(World { random, sites, .. }: &mut World) -> RolloutGates {
+fn random_overrides(World { random, sites, .. }: &mut World) -> RolloutOverrides {
     let canary = match random.below(8) {
         0 => Some(Canary::Count(random.pick(&[1, 1, 2]))),
         1 => Some(Canary::Selector(format!("{SITE_LABEL}={}", random.index(sites.len())))),
@@ -200,15 +200,15 @@ fn random_gates(World { random, sites, .. }: &mut World) -> RolloutGates {
         _ => None,
     };
     let freeze = random.one_in(12).then(|| format!("{SITE_LABEL}={}", random.index(sites.len())));
-    RolloutGates { canary, now: random.one_in(6), freeze }
+    RolloutOverrides { canary, now: random.one_in(6), freeze }
 }
 
 /// Upgrades an instance with random rollout options. Sometimes the whole fleet is cut off during its waves.
 fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
     let to = UpgradeTarget::Version(version);
     let options = operator.random_options();
-    let gates = random_gates(operator.world);
-    operator.roll_out(Command::Upgrade { instance: instance.to_owned(), to, options, gates });
+    let overrides = random_overrides(operator.world);
+    operator.roll_out(Command::Upgrade { instance: instance.to_owned(), to, options, overrides });
     if operator.world.random.one_in(6) {
         let delay_ms = operator.world.random.below(2 * DEADLINE_MS);
         operator.world.run_for(delay_ms);
@@ -219,7 +219,7 @@ fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
 /// Changes an instance's window, placement or argument.
 fn update(operator: &mut Operator, instance: &str) {
     let mut update = Update { instance: instance.to_owned(), options: operator.random_options(), ..Update::default() };
-    update.gates = random_gates(operator.world);
+    update.overrides = random_overrides(operator.world);
     let is_rolling_out = operator
         .world
         .state()

@@ -70,11 +70,12 @@ fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> 
     };
     let stored = request.rollout_options.map(|stored| options::parse_stored(stored, state)).transpose()?;
     let stored = stored.filter(|stored| has_stored_settings || *stored != RolloutDefaults::default());
-    let mut gates = options::parse_gates(&request.rollout, state)?;
-    if gates.canary.is_none() && running_rollout(instance).is_some_and(|rollout| rollout.pending_canary().is_some()) {
+    let mut overrides = options::parse_overrides(&request.rollout, state)?;
+    if overrides.canary.is_none() && running_rollout(instance).is_some_and(|rollout| rollout.pending_canary().is_some())
+    {
         // A newly stored canary replaces that of the unpromoted rollout, as the other new options do.
         let new_canary = stored.as_ref().and_then(|stored| stored.canary.clone());
-        gates.canary = new_canary.filter(|canary| instance.rollout_defaults.canary.as_ref() != Some(canary));
+        overrides.canary = new_canary.filter(|canary| instance.rollout_defaults.canary.as_ref() != Some(canary));
     }
     let selector = request.selector.map(|text| parse_selector(&text, state)).transpose()?;
     Ok(Update {
@@ -94,7 +95,7 @@ fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> 
             ChangeKind::Update(stored.as_ref()),
             &options::parse_given(&request.rollout)?,
         ),
-        gates,
+        overrides,
         rollout_defaults: stored,
         window,
     })
@@ -114,7 +115,7 @@ async fn start_rollout(
         instance: name.to_owned(),
         to,
         options: resolve_options(state.flows(), instance, ChangeKind::Upgrade(to), &options::parse_given(&request)?),
-        gates: options::parse_gates(&request, &state)?,
+        overrides: options::parse_overrides(&request, &state)?,
     };
     if request.dry_run { simulate(api, &state, name, &command) } else { commit(api, &state, name, command).await }
 }

@@ -4,7 +4,7 @@ use crate::api::views::read::parse_selector;
 use longshore_api::instances::{self as api, StartRollout};
 use longshore_api::requests;
 use longshore_http::Problem;
-use longshore_state::{Batch, Canary, RolloutDefaults, RolloutGates, StartFlags, State};
+use longshore_state::{Batch, Canary, RolloutDefaults, RolloutOverrides, StartFlags, State};
 use longshore_wire::deployment::Window;
 use longshore_wire::level::SAFE_CHANGES;
 
@@ -13,7 +13,7 @@ const MIN_DEADLINE_MS: u64 = 1000;
 /// The time zone of an instance's first window, unless it names one.
 const DEFAULT_TIME_ZONE: &str = "UTC";
 
-/// Parses the options that a request gives, except for those of [`parse_gates`].
+/// Parses the options that a request gives, except for those of [`parse_overrides`].
 pub(crate) fn parse_given(request: &StartRollout) -> Result<RolloutDefaults, Problem> {
     Ok(RolloutDefaults {
         batch: request.batch.as_ref().map(parse_batch).transpose()?,
@@ -27,14 +27,14 @@ pub(crate) fn parse_given(request: &StartRollout) -> Result<RolloutDefaults, Pro
 
 /// Parses what a rollout waits for: `canary` selects the tasks that change first, before an operator promotes the
 /// rollout, `now` ignores the maintenance window, and `freeze` selects the tasks that do not change.
-pub(crate) fn parse_gates(request: &StartRollout, state: &State) -> Result<RolloutGates, Problem> {
+pub(crate) fn parse_overrides(request: &StartRollout, state: &State) -> Result<RolloutOverrides, Problem> {
     let canary = request.canary.as_deref().map(|text| parse_canary(text, state)).transpose()?;
     let freeze = request.freeze.as_deref().map(|text| parse_freeze(text, state)).transpose()?;
     if state.level() < SAFE_CHANGES {
         // There are no canaries or windows yet, so a request to skip them must not require the higher level.
-        return Ok(RolloutGates { canary: canary.filter(|canary| *canary != Canary::Off), now: false, freeze });
+        return Ok(RolloutOverrides { canary: canary.filter(|canary| *canary != Canary::Off), now: false, freeze });
     }
-    Ok(RolloutGates { canary, now: request.now, freeze })
+    Ok(RolloutOverrides { canary, now: request.now, freeze })
 }
 
 /// Returns `None` for a start that asks for nothing, which then needs no feature level.
@@ -49,7 +49,8 @@ pub(crate) fn parse_start_flags(
             "flags: `to` and `dry_run` are not allowed here; use `version` and `dry_run` of the start",
         ));
     }
-    let flags = StartFlags { options: parse_given(&request)?, gates: parse_gates(&request, state)?, replaces_options };
+    let flags =
+        StartFlags { options: parse_given(&request)?, overrides: parse_overrides(&request, state)?, replaces_options };
     Ok((flags != StartFlags::default()).then(|| Box::new(flags)))
 }
 
@@ -167,6 +168,6 @@ mod tests {
     #[test]
     fn skipping_canary_and_window_needs_no_feature_level() {
         let request = StartRollout { canary: Some(String::new()), now: true, ..StartRollout::default() };
-        assert_eq!(parse_gates(&request, &State::default()).unwrap(), RolloutGates::default());
+        assert_eq!(parse_overrides(&request, &State::default()).unwrap(), RolloutOverrides::default());
     }
 }

@@ -4,7 +4,7 @@ use super::{MAX_LISTED_WORKERS, specification};
 use crate::api::views::{changes, tasks};
 use longshore_api::instances as api;
 use longshore_state::{
-    Command, DesiredInstanceState, Instance, RolloutGates, RolloutState, SecretRolloutKind, State, UpgradeOptions,
+    Command, DesiredInstanceState, Instance, RolloutOverrides, RolloutState, SecretRolloutKind, State, UpgradeOptions,
     UpgradeTarget, WhenLost,
 };
 use longshore_wire::deployment::Phase;
@@ -126,7 +126,7 @@ fn reverted_secrets(state: &State, instance: &Instance) -> Vec<String> {
         instance: instance.name.clone(),
         to: UpgradeTarget::Previous,
         options: UpgradeOptions::default(),
-        gates: RolloutGates::default(),
+        overrides: RolloutOverrides::default(),
     };
     let secrets = changes::plan_before_commit(state, &rollback).into_iter().flat_map(|plan| plan.secrets);
     secrets.filter(|change| change.older).map(|change| change.secret).collect()

@@ -2,7 +2,7 @@
 
 use crate::flows::Flows;
 use crate::flows::catalog::Catalog;
-use crate::flows::deployments::Terms;
+use crate::flows::deployments::SwitchPolicy;
 use crate::flows::instances::fill_args;
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::secrets::SecretResolver;
@@ -86,7 +86,7 @@ impl Deployments<'_> {
             earlier.set_spec(instance, number);
             spec_of(&earlier)
         };
-        let Terms { wave_wait, uses_window, trial } = task.terms();
+        let SwitchPolicy { wave_wait, uses_window, trial } = task.switch_policy();
         let spec = spec_of(task)?;
         // After a restore, a new task may find its project running.
         let is_restart = match &task.deployment {
@@ -125,7 +125,7 @@ impl Deployments<'_> {
     fn holds_adoption(self, instance: &Instance, task: &Task) -> bool {
         self.nodes.level() >= ADOPTION_WAVES
             && self.apps.adopts_project(instance, task.version)
-            && !task.has_terms_for_adoption()
+            && !task.has_switch_policy_for_adoption()
     }
 }
 

@@ -4,7 +4,7 @@ use super::WaveResult;
 use crate::flows::instances::check_settings;
 use crate::flows::legacy::{LegacyCommands, LegacyRules};
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{Canary, RolloutGates, UpgradeOptions, UpgradeTarget, WindowChange};
+use crate::flows::options::{Canary, RolloutOverrides, UpgradeOptions, UpgradeTarget, WindowChange};
 use crate::flows::record::Instance;
 use crate::flows::rollout::{CanaryPhase, Rollout, RolloutState, Update};
 use crate::outcome::{ApplyContext, Outcome, Reply};
@@ -15,7 +15,7 @@ struct Request<'a> {
     /// The number of the target specification.
     to: u32,
     options: UpgradeOptions,
-    gates: &'a RolloutGates,
+    overrides: &'a RolloutOverrides,
     is_rollback: bool,
     /// Whether to start a rollout even to the current specification, for tasks that could not switch to it.
     retries_tasks: bool,
@@ -28,7 +28,7 @@ impl LegacyCommands<'_> {
         ctx: ApplyContext,
         name: &str,
         target: UpgradeTarget,
-        (options, gates): (UpgradeOptions, &RolloutGates),
+        (options, overrides): (UpgradeOptions, &RolloutOverrides),
     ) -> Outcome {
         let mut instance = self.flows.specs().with_stored_specs(self.flows.instances.find_active(name)?);
         let is_rollback = target == UpgradeTarget::Previous;
@@ -48,7 +48,7 @@ impl LegacyCommands<'_> {
             let message = format!("the instance '{name}' has no previous version; choose one with `longshore flow upgrade {name} --to VERSION`");
             Failure::new(Code::Conflict, message)
         })?;
-        self.roll_out(ctx, instance, &Request { to, options, gates, is_rollback, retries_tasks: !is_rollback })
+        self.roll_out(ctx, instance, &Request { to, options, overrides, is_rollback, retries_tasks: !is_rollback })
     }
 
     /// Validates a change to an instance's specification, and starts its rollout.
@@ -70,13 +70,14 @@ impl LegacyCommands<'_> {
             None => (),
         }
         check_settings(instance.window.as_ref(), &instance.rollout_defaults, desired.when_lost)?;
-        let gates = &update.gates;
-        if update.changes_settings() && !update.changes_spec() && !gates.now {
+        let overrides = &update.overrides;
+        if update.changes_settings() && !update.changes_spec() && !overrides.now {
             self.flows.instances.modify(name, |stored| *stored = instance);
         } else {
             let added = self.flows.legacy().added_secrets(&instance, desired.version);
             let to = instance.find_or_add_spec(added, desired);
-            let request = Request { to, options: update.options, gates, is_rollback: false, retries_tasks: gates.now };
+            let request =
+                Request { to, options: update.options, overrides, is_rollback: false, retries_tasks: overrides.now };
             self.roll_out(ctx, instance, &request)?;
         }
         if update.window.is_some() {
@@ -87,11 +88,11 @@ impl LegacyCommands<'_> {
 
     /// Starts a rollout, unless the instance already has that specification or is being rolled out to it.
     fn roll_out(&mut self, ctx: ApplyContext, mut instance: Instance, request: &Request) -> Outcome {
-        let Request { to, options, gates, is_rollback, retries_tasks } = *request;
+        let Request { to, options, overrides, is_rollback, retries_tasks } = *request;
         let has_tasks_to_retry =
-            retries_tasks && self.flows.placed_tasks(&instance).any(|(task, _)| task.is_behind(gates.now));
+            retries_tasks && self.flows.placed_tasks(&instance).any(|(task, _)| task.is_behind(overrides.now));
         // Another canary starts the test again, for example if the worker of the first one does not return.
-        let requested = gates.canary.as_ref().filter(|canary| **canary != Canary::Off);
+        let requested = overrides.canary.as_ref().filter(|canary| **canary != Canary::Off);
         let changes_canary =
             |rollout: &Rollout| rollout.pending_canary().zip(requested).is_some_and(|(old, new)| old != new);
         if let Some(rollout) = &mut instance.rollout
@@ -100,7 +101,7 @@ impl LegacyCommands<'_> {
             && !changes_canary(rollout)
         {
             rollout.options = options;
-            rollout.now |= gates.now;
+            rollout.now |= overrides.now;
             let rollout = rollout.clone();
             self.flows.legacy().record_protection(&mut instance, &rollout);
         } else if instance.unfinished_rollout().is_some() || to != instance.spec() || has_tasks_to_retry {
@@ -112,12 +113,12 @@ impl LegacyCommands<'_> {
             let canary = if is_rollback {
                 None
             } else {
-                self.flows.legacy().choose_canary(&instance, to, gates.canary.as_ref())?
+                self.flows.legacy().choose_canary(&instance, to, overrides.canary.as_ref())?
             };
             let canary_phase = canary.as_ref().map(|_| CanaryPhase::Testing);
             let rollout = self.flows.new_rollout(ctx, &instance, to, options);
             let is_retry = to == instance.spec() && instance.unfinished_rollout().is_none_or(|last| last.is_retry);
-            let rollout = Rollout { is_rollback, is_retry, canary, canary_phase, now: gates.now, ..rollout };
+            let rollout = Rollout { is_rollback, is_retry, canary, canary_phase, now: overrides.now, ..rollout };
             self.flows.legacy().record_protection(&mut instance, &rollout);
             return self.start_rollout(ctx, instance, rollout);
         }

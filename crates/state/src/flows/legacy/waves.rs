@@ -2,7 +2,7 @@
 
 use super::WaveResult;
 use super::next_wave::Wave;
-use crate::flows::deployments::{CatchUp, DeploymentRecord, Terms};
+use crate::flows::deployments::{CatchUp, DeploymentRecord, SwitchPolicy};
 use crate::flows::legacy::{LegacyCommands, LegacyRules};
 use crate::flows::options::Distribution;
 use crate::flows::record::Instance;
@@ -239,7 +239,7 @@ impl LegacyRules<'_> {
         let uses_window =
             self.flows.new_tasks().is_autonomous(task) && to > task.running_spec() && switch != Switch::Now;
         let follows_local_rollback = task.phase() == Some(Phase::RolledBack);
-        let record = task.deploy(instance, to, Terms { wave_wait, uses_window, trial }, revision);
+        let record = task.deploy(instance, to, SwitchPolicy { wave_wait, uses_window, trial }, revision);
         record.was_failing = false;
         record.previous_change_failed = false;
         record.follows_local_rollback = follows_local_rollback;

@@ -1,6 +1,6 @@
 //! Checks and stores the steps of a plan. Nothing here decides which task changes, or when.
 
-use super::{CanaryPhase, Purpose, Rollout, RolloutState, Step, TaskStep, Track, Turn, TurnResult};
+use super::{CanaryPhase, Purpose, Rollout, RolloutState, RolloutSubject, Step, TaskStep, Turn, TurnResult};
 use crate::flows::Flows;
 use crate::flows::deployments::CatchUp;
 use crate::flows::options::{Canary, Distribution, UpgradeOptions};
@@ -41,7 +41,7 @@ impl Flows {
             Step::Choose(number) => instance.specs.get_mut(number).ok_or_else(misfit)?.chosen_revision = revision,
             Step::Begin(to, purpose, canary) => return self.begin(ctx, instance, *to, (*purpose, canary.clone())),
             Step::SetOptions(options, now) => {
-                let rollout = running(&mut instance, Track::Spec)?;
+                let rollout = running(&mut instance, RolloutSubject::Spec)?;
                 rollout.options = *options;
                 rollout.now = *now;
             }
@@ -50,12 +50,12 @@ impl Flows {
                 let rollout = Rollout { options: *options, ..self.new_secret_rollout(ctx, &instance) };
                 return self.roll_back_secrets(ctx, instance, rollout).map(drop);
             }
-            Step::StartWave(track) => {
-                let rollout = running(&mut instance, *track)?;
+            Step::StartWave(subject) => {
+                let rollout = running(&mut instance, *subject)?;
                 rollout.wave += 1;
                 rollout.wave_revision = revision;
             }
-            Step::SetLimit(limit) => running(&mut instance, Track::Spec)?.limit = Some(*limit),
+            Step::SetLimit(limit) => running(&mut instance, RolloutSubject::Spec)?.limit = Some(*limit),
             Step::Tasks(TaskStep::Add, workers) => {
                 let workers = self.node_ids(workers)?;
                 self.add_tasks(&instance, &workers, revision)?;
@@ -67,21 +67,21 @@ impl Flows {
                     .try_for_each(|worker| self.change_task(&mut instance, *worker, *step, revision))?;
             }
             Step::FailMove => {
-                let rollout = running(&mut instance, Track::Spec)?;
+                let rollout = running(&mut instance, RolloutSubject::Spec)?;
                 rollout.failures += 1;
                 rollout.wave_revision = revision;
             }
-            Step::SetReason(track, reason, task) => {
-                let rollout = self.with_waves(&mut instance, *track)?;
+            Step::SetReason(subject, reason, task) => {
+                let rollout = self.with_waves(&mut instance, *subject)?;
                 rollout.reason = Some(reason.clone());
                 rollout.failed_task.clone_from(task);
             }
             Step::AwaitPromotion => {
-                running(&mut instance, Track::Spec)?.canary_phase = Some(CanaryPhase::AwaitingPromotion)
+                running(&mut instance, RolloutSubject::Spec)?.canary_phase = Some(CanaryPhase::AwaitingPromotion)
             }
-            Step::Promote => running(&mut instance, Track::Spec)?.canary_phase = Some(CanaryPhase::Promoted),
-            Step::Fail(track) => self.end(&mut instance, *track, RolloutState::Failed, revision)?,
-            Step::Complete(track) => self.end(&mut instance, *track, RolloutState::Complete, revision)?,
+            Step::Promote => running(&mut instance, RolloutSubject::Spec)?.canary_phase = Some(CanaryPhase::Promoted),
+            Step::Fail(subject) => self.end(&mut instance, *subject, RolloutState::Failed, revision)?,
+            Step::Complete(subject) => self.end(&mut instance, *subject, RolloutState::Complete, revision)?,
         }
         self.instances.insert(instance);
         Ok(())
@@ -101,7 +101,8 @@ impl Flows {
         if let Some(first_revision) = self.catch_ups().open_series(&instance, to) {
             rollout.first_revision = first_revision;
         }
-        instance.previous_rollout = self.catch_ups().missed_rollout(&instance, Track::Spec).cloned().map(Box::new);
+        instance.previous_rollout =
+            self.catch_ups().missed_rollout(&instance, RolloutSubject::Spec).cloned().map(Box::new);
         rollout.is_rollback = matches!(purpose, Purpose::Rollback | Purpose::AutoRollback);
         rollout.canary_phase = canary.is_some().then_some(CanaryPhase::Testing);
         rollout.canary = canary;
@@ -118,14 +119,14 @@ impl Flows {
     fn end(
         &mut self,
         instance: &mut Instance,
-        track: Track,
+        subject: RolloutSubject,
         state: RolloutState,
         revision: u64,
     ) -> Result<(), Failure> {
-        let rollout = running(instance, track)?;
+        let rollout = running(instance, subject)?;
         rollout.state = state;
         rollout.wave_revision = revision;
-        if track == Track::Spec {
+        if subject == RolloutSubject::Spec {
             let rollout = rollout.clone();
             self.update_version_warning(instance, &rollout);
             if state == RolloutState::Complete {
@@ -164,25 +165,25 @@ impl Flows {
             TaskStep::Remove => task.assigned = false,
             _ if !task.should_run() => return Ok(()),
             TaskStep::Add => return Err(misfit()),
-            TaskStep::Enroll(track, baseline) => {
-                let rollout = self.with_waves(instance, track)?;
+            TaskStep::Enroll(subject, baseline) => {
+                let rollout = self.with_waves(instance, subject)?;
                 rollout.has_had_tasks = true;
-                *task.turns.get_mut(track) = Some(Turn::new(rollout.revision, baseline, None));
+                *task.turns.get_mut(subject) = Some(Turn::new(rollout.revision, baseline, None));
             }
             TaskStep::Reopen => {
                 ensure(task.turns.spec.take().is_some_and(|turn| turn.result == Some(TurnResult::Failed)))?;
-                let rollout = self.with_waves(instance, Track::Spec)?;
+                let rollout = self.with_waves(instance, RolloutSubject::Spec)?;
                 rollout.failures = rollout.failures.saturating_sub(1);
                 if rollout.failures == 0 {
                     (rollout.reason, rollout.failed_task) = (None, None);
                 }
             }
-            TaskStep::Record(track, result) => {
-                let turn = task.turns.get_mut(track).as_mut().ok_or_else(misfit)?;
+            TaskStep::Record(subject, result) => {
+                let turn = task.turns.get_mut(subject).as_mut().ok_or_else(misfit)?;
                 // A promotion accepts a canary of a rollout that has no waves at that moment.
                 let rollout = match result {
-                    TurnResult::Accepted => running(instance, track)?,
-                    _ => self.with_waves(instance, track)?,
+                    TurnResult::Accepted => running(instance, subject)?,
+                    _ => self.with_waves(instance, subject)?,
                 };
                 let earlier = turn.result.replace(result);
                 ensure(turn.rollout == rollout.revision)?;
@@ -203,12 +204,14 @@ impl Flows {
                 ensure(!self.specs().work_differs(instance, &instance.specification(task.spec()), target))?;
                 task.set_spec(instance, to);
             }
-            TaskStep::Deploy(to, terms) => {
+            TaskStep::Deploy(to, switch_policy) => {
                 self.check_runnable(instance, to)?;
-                task.deploy(instance, to, terms, revision);
+                task.deploy(instance, to, switch_policy, revision);
                 task.retain_fallbacks(instance);
             }
-            TaskStep::SetTerms(terms) => task.amend_deployment(revision, |record| record.set_terms(terms)),
+            TaskStep::SetSwitchPolicy(switch_policy) => {
+                task.amend_deployment(revision, |record| record.set_switch_policy(switch_policy))
+            }
             TaskStep::Restart => task.restart(task.revision),
             TaskStep::Resend => task.update = revision,
             TaskStep::Watch => task.amend_deployment(task.update, |record| record.catch_up = Some(CatchUp::default())),
@@ -220,11 +223,11 @@ impl Flows {
     }
 
     /// The rollout in which tasks take their turns: the active one, or else the one with which they catch up.
-    fn with_waves<'a>(&self, instance: &'a mut Instance, track: Track) -> Result<&'a mut Rollout, Failure> {
-        let rollout = instance.active_rollout(track).or_else(|| self.catch_ups().missed_rollout(instance, track));
+    fn with_waves<'a>(&self, instance: &'a mut Instance, subject: RolloutSubject) -> Result<&'a mut Rollout, Failure> {
+        let rollout = instance.active_rollout(subject).or_else(|| self.catch_ups().missed_rollout(instance, subject));
         let revision = rollout.ok_or_else(misfit)?.revision;
-        if instance.rollout_of(track).is_some_and(|last| last.revision == revision) {
-            instance.rollout_mut(track).ok_or_else(misfit)
+        if instance.rollout_of(subject).is_some_and(|last| last.revision == revision) {
+            instance.rollout_mut(subject).ok_or_else(misfit)
         } else {
             instance.previous_rollout.as_deref_mut().ok_or_else(misfit)
         }
@@ -242,8 +245,8 @@ impl Flows {
     }
 }
 
-fn running(instance: &mut Instance, track: Track) -> Result<&mut Rollout, Failure> {
-    instance.rollout_mut(track).filter(|rollout| rollout.state == RolloutState::Running).ok_or_else(misfit)
+fn running(instance: &mut Instance, subject: RolloutSubject) -> Result<&mut Rollout, Failure> {
+    instance.rollout_mut(subject).filter(|rollout| rollout.state == RolloutState::Running).ok_or_else(misfit)
 }
 
 fn ensure(condition: bool) -> Result<(), Failure> {

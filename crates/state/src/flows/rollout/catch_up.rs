@@ -3,7 +3,7 @@
 //! A rollout is complete once no task on a connected worker is left. The others *catch up* later, in further waves of
 //! that rollout, and their failures count towards its limit. Beyond that limit, the catch-up is *halted*.
 
-use super::{Rollout, RolloutState, Track};
+use super::{Rollout, RolloutState, RolloutSubject};
 use crate::flows::Flows;
 use crate::flows::numbered_specs::Specs;
 use crate::flows::record::Instance;
@@ -49,8 +49,8 @@ impl Instance {
     }
 
     /// The rollout that has waves. While it awaits promotion or has failed, other tasks catch up as if there were none.
-    pub(crate) fn active_rollout(&self, track: Track) -> Option<&Rollout> {
-        self.rollout_of(track).filter(|rollout| rollout.state == RolloutState::Running && !rollout.awaits_promotion())
+    pub(crate) fn active_rollout(&self, subject: RolloutSubject) -> Option<&Rollout> {
+        self.rollout_of(subject).filter(|rollout| rollout.state == RolloutState::Running && !rollout.awaits_promotion())
     }
 }
 
@@ -64,30 +64,32 @@ pub struct CatchUps<'a> {
 
 impl<'a> CatchUps<'a> {
     /// The rollout in whose waves tasks catch up. Without one, they all do so at once.
-    pub(crate) fn missed_rollout<'b>(self, instance: &'b Instance, track: Track) -> Option<&'b Rollout> {
-        let earlier = instance.previous_rollout.as_deref().filter(|_| track == Track::Spec);
-        let last = instance.rollout_of(track).filter(|rollout| rollout.has_catch_up());
+    pub(crate) fn missed_rollout<'b>(self, instance: &'b Instance, subject: RolloutSubject) -> Option<&'b Rollout> {
+        let earlier = instance.previous_rollout.as_deref().filter(|_| subject == RolloutSubject::Spec);
+        let last = instance.rollout_of(subject).filter(|rollout| rollout.has_catch_up());
         last.or(earlier).filter(|_| self.nodes.level() >= CATCH_UP_WAVES)
     }
 
     /// The missed rollout, if too many of its tasks have failed. Nothing halts the replacement of an erased value.
-    pub(crate) fn halted_rollout<'b>(self, instance: &'b Instance, track: Track) -> Option<&'b Rollout> {
-        let erases = track == Track::Secrets && instance.secret_rollout.as_ref().is_some_and(|last| last.kind.erases());
-        self.missed_rollout(instance, track).filter(|it| it.failures > it.options.max_failures && !erases)
+    pub(crate) fn halted_rollout<'b>(self, instance: &'b Instance, subject: RolloutSubject) -> Option<&'b Rollout> {
+        let erases = subject == RolloutSubject::Secrets
+            && instance.secret_rollout.as_ref().is_some_and(|last| last.kind.erases());
+        self.missed_rollout(instance, subject).filter(|it| it.failures > it.options.max_failures && !erases)
     }
 
     /// Whether tasks stay behind the instance's specification because it has failed on too many others.
     pub fn is_halted(self, instance: &Instance) -> bool {
-        self.halted_rollout(instance, Track::Spec).is_some() && self.stragglers(instance).next().is_some()
+        self.halted_rollout(instance, RolloutSubject::Spec).is_some() && self.stragglers(instance).next().is_some()
     }
 
     /// The first revision of the series that a new rollout to `to` continues. If it brings the same work as a catch-up
     /// that is halted or has lost a worker, it must judge those tasks again before it takes others.
     pub(crate) fn open_series(self, instance: &Instance, to: u32) -> Option<u64> {
-        let missed = self.missed_rollout(instance, Track::Spec).filter(|_| instance.unfinished_rollout().is_none())?;
+        let missed =
+            self.missed_rollout(instance, RolloutSubject::Spec).filter(|_| instance.unfinished_rollout().is_none())?;
         let is_lost = |(task, node): (&Task, &Node)| {
             node.is_disconnected()
-                && task.turn_since(Track::Spec, missed.revision).is_some_and(|turn| turn.result.is_none())
+                && task.turn_since(RolloutSubject::Spec, missed.revision).is_some_and(|turn| turn.result.is_none())
         };
         let is_open = self.is_halted(instance) || self.tasks.placed(self.nodes, instance).any(is_lost);
         let has_same_work =
@@ -116,7 +118,7 @@ impl<'a> CatchUps<'a> {
     pub(crate) fn has_missed(self, instance: &Instance, task: &Task) -> bool {
         let is_of_later_rollout = instance
             .unfinished_rollout()
-            .is_some_and(|it| !it.is_retry && task.turn_since(Track::Spec, it.first_revision).is_some());
+            .is_some_and(|it| !it.is_retry && task.turn_since(RolloutSubject::Spec, it.first_revision).is_some());
         let waits = if task.spec() == instance.spec() { task.is_staged() } else { !is_of_later_rollout };
         waits && self.is_behind(instance, task, instance.spec())
     }
@@ -135,7 +137,7 @@ impl<'a> CatchUps<'a> {
     /// Whether the next task on this worker starts with the specification of its last one.
     pub(crate) fn keeps_spec(self, instance: &Instance, worker: NodeId) -> bool {
         self.nodes.node(worker).is_some_and(|node| instance.freeze().matches(node))
-            || (instance.running_rollout().is_none() && self.halted_rollout(instance, Track::Spec).is_some())
+            || (instance.running_rollout().is_none() && self.halted_rollout(instance, RolloutSubject::Spec).is_some())
     }
 
     /// Whether the last attempt at a specification has failed or was rolled back, so that a further one is a retry.

@@ -6,7 +6,7 @@
 use super::{Rollout, RolloutState, VersionWarning};
 use crate::flows::Flows;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{RolloutDefaults, RolloutGates, UpgradeOptions, WhenLost, WindowChange};
+use crate::flows::options::{RolloutDefaults, RolloutOverrides, UpgradeOptions, WhenLost, WindowChange};
 use crate::flows::record::Instance;
 use crate::outcome::ApplyContext;
 use longshore_wire::data::is_default;
@@ -40,8 +40,8 @@ pub struct Update {
     pub managed_by: Option<String>,
     pub options: UpgradeOptions,
     /// Overrides for the rollout's canary and for waiting for the maintenance window.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub gates: RolloutGates,
+    #[serde(rename = "gates", default, skip_serializing_if = "is_default")]
+    pub overrides: RolloutOverrides,
     /// Replaces the instance's stored rollout options.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout_defaults: Option<RolloutDefaults>,
@@ -64,7 +64,7 @@ impl Update {
 
     /// Whether the update uses or stores the option `freeze`.
     pub(crate) fn has_freeze(&self) -> bool {
-        self.gates.freeze.is_some() || self.rollout_defaults.as_ref().is_some_and(|stored| stored.freeze.is_some())
+        self.overrides.freeze.is_some() || self.rollout_defaults.as_ref().is_some_and(|stored| stored.freeze.is_some())
     }
 
     /// Whether the update sets any field of the specification.

@@ -4,7 +4,7 @@
 //! to the wave's limit, so the usual check applies: a task is only replaced once it has exited.
 
 use super::Rollout;
-use super::steps::{Track, TurnResult};
+use super::steps::{RolloutSubject, TurnResult};
 use crate::flows::Flows;
 use crate::flows::options::{Distribution, WhenLost};
 use crate::flows::record::Instance;
@@ -243,7 +243,7 @@ impl<'a> Moves<'a> {
         let has_new_work = self.flows.specs().work_differs(instance, &instance.specification(instance.spec()), &target);
         let since = instance.running_rollout().map(|it| if has_new_work { it.first_revision } else { it.revision });
         let has_turn = |task: &Task| {
-            let turn = since.and_then(|since| task.turn_since(Track::Spec, since));
+            let turn = since.and_then(|since| task.turn_since(RolloutSubject::Spec, since));
             turn.is_some_and(|turn| matches!(turn.result, None | Some(TurnResult::Passed)))
         };
         staying.sort_by_cached_key(|(task, node)| {

@@ -6,7 +6,7 @@ use crate::flows::deployments::ready_deadline_ms;
 use crate::flows::options::UpgradeOptions;
 use crate::flows::record::Instance;
 use crate::flows::rollout::catch_up::CatchUps;
-use crate::flows::rollout::{RolloutState, Track};
+use crate::flows::rollout::{RolloutState, RolloutSubject};
 use crate::flows::stops::StoppedTask;
 use crate::flows::tables::{Apps, Tasks};
 use crate::flows::tasks::Task;
@@ -109,7 +109,7 @@ impl NewTasks<'_> {
             (instance.rollout, instance.previous_rollout, instance.secret_rollout) = (None, None, None);
             return;
         }
-        let is_halted = self.catch_ups.halted_rollout(instance, Track::Secrets).is_some();
+        let is_halted = self.catch_ups.halted_rollout(instance, RolloutSubject::Secrets).is_some();
         instance
             .secret_rollout
             .take_if(|last| !(is_halted || last.rollout.state == RolloutState::Failed) || last.kind.erases());
@@ -203,7 +203,7 @@ impl Task {
     /// The specifications that may be the last good one of a new task's data, newest first. Only its worker knows
     /// which one is.
     pub(in crate::flows) fn fallback_specs<'a>(&self, instance: &'a Instance) -> impl Iterator<Item = u32> + use<'a> {
-        let is_protected = (self.status.is_none() || self.has_newer_data()) && self.terms().trial.is_some();
+        let is_protected = (self.status.is_none() || self.has_newer_data()) && self.switch_policy().trial.is_some();
         let own = self.spec();
         instance.specs.keys().rev().copied().filter(move |number| is_protected && *number != own)
     }

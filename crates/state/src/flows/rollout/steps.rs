@@ -1,6 +1,6 @@
 //! The steps that a rollout's plan commits, and what they record in a task. These types are stored in the Raft log.
 
-use crate::flows::deployments::Terms;
+use crate::flows::deployments::SwitchPolicy;
 use crate::flows::numbered_specs::Specification;
 use crate::flows::options::{Canary, RolloutDefaults, UpgradeOptions};
 use crate::flows::record::Instance;
@@ -36,7 +36,7 @@ pub(crate) enum Step {
     /// Replaces the selector that is frozen until the next change.
     SetFreeze(Option<String>),
     BeginSecretRollback(UpgradeOptions),
-    StartWave(Track),
+    StartWave(RolloutSubject),
     /// Lets the placer add tasks up to this total.
     SetLimit(usize),
     /// Changes the tasks on these workers. A task that has ended meanwhile is skipped.
@@ -45,28 +45,29 @@ pub(crate) enum Step {
     /// Counts a failure to stop or place a task.
     FailMove,
     /// Describes the latest failure.
-    SetReason(Track, String, Option<TaskId>),
+    SetReason(RolloutSubject, String, Option<TaskId>),
     #[serde(rename = "hold")]
     AwaitPromotion,
     Promote,
-    Fail(Track),
-    Complete(Track),
+    Fail(RolloutSubject),
+    Complete(RolloutSubject),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum TaskStep {
     /// Gives the task a turn in the rollout.
-    Enroll(Track, Baseline),
+    Enroll(RolloutSubject, Baseline),
     /// Takes back the task's failure in a catch-up, so that it gets another turn.
     Reopen,
     /// Ends its turn, and counts the result.
-    Record(Track, TurnResult),
+    Record(RolloutSubject, TurnResult),
     /// Gives it a specification with the same version and arguments.
     Renumber(u32),
-    /// Starts an attempt at this specification: the worker stages it, and switches as the terms allow.
-    Deploy(u32, Terms),
-    SetTerms(Terms),
+    /// Starts an attempt at this specification: the worker stages it, and switches as the policy allows.
+    Deploy(u32, SwitchPolicy),
+    #[serde(rename = "set_terms")]
+    SetSwitchPolicy(SwitchPolicy),
     /// Makes the attempt that has just started replace the process, even if the workload is the same.
     Restart,
     /// Sends the worker the same attempt again, because a detail of the specification has changed.
@@ -83,7 +84,7 @@ pub(crate) enum TaskStep {
 /// What a rollout changes. An instance can have one of each at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Track {
+pub(crate) enum RolloutSubject {
     Spec,
     Secrets,
 }
@@ -109,8 +110,8 @@ pub(crate) struct Turns {
 }
 
 impl Turns {
-    pub(super) fn get_mut(&mut self, track: Track) -> &mut Option<Turn> {
-        if track == Track::Spec { &mut self.spec } else { &mut self.secrets }
+    pub(super) fn get_mut(&mut self, subject: RolloutSubject) -> &mut Option<Turn> {
+        if subject == RolloutSubject::Spec { &mut self.spec } else { &mut self.secrets }
     }
 }
 
@@ -133,7 +134,7 @@ impl Turn {
     }
 }
 
-/// A task's condition before the first of a series of unfinished rollouts reached it.
+/// How a task was doing before the first of a series of unfinished rollouts reached it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Baseline {
@@ -157,25 +158,25 @@ pub(crate) enum TurnResult {
 }
 
 impl Instance {
-    pub(crate) fn rollout_of(&self, track: Track) -> Option<&Rollout> {
-        match track {
-            Track::Spec => self.rollout.as_ref(),
-            Track::Secrets => self.secret_rollout.as_ref().map(|last| &last.rollout),
+    pub(crate) fn rollout_of(&self, subject: RolloutSubject) -> Option<&Rollout> {
+        match subject {
+            RolloutSubject::Spec => self.rollout.as_ref(),
+            RolloutSubject::Secrets => self.secret_rollout.as_ref().map(|last| &last.rollout),
         }
     }
 
-    pub(super) fn rollout_mut(&mut self, track: Track) -> Option<&mut Rollout> {
-        match track {
-            Track::Spec => self.rollout.as_mut(),
-            Track::Secrets => self.secret_rollout.as_mut().map(|last| &mut last.rollout),
+    pub(super) fn rollout_mut(&mut self, subject: RolloutSubject) -> Option<&mut Rollout> {
+        match subject {
+            RolloutSubject::Spec => self.rollout.as_mut(),
+            RolloutSubject::Secrets => self.secret_rollout.as_mut().map(|last| &mut last.rollout),
         }
     }
 }
 
 impl Task {
     /// The task's turn in a rollout that has started at `revision` or later.
-    pub(crate) fn turn_since(&self, track: Track, revision: u64) -> Option<Turn> {
-        let turn = if track == Track::Spec { self.turns.spec } else { self.turns.secrets };
+    pub(crate) fn turn_since(&self, subject: RolloutSubject, revision: u64) -> Option<Turn> {
+        let turn = if subject == RolloutSubject::Spec { self.turns.spec } else { self.turns.secrets };
         turn.filter(|turn| turn.rollout >= revision)
     }
 }

@@ -9,7 +9,7 @@ fn waiting(sites: &[&'static str], batch: usize) -> Input<'static> {
         site: Some(site),
         stage: Stage::Waiting,
         position: Position::Eligible,
-        condition: Condition::Ready,
+        availability: Availability::Ready,
         can_be_canary: true,
         was_tried: false,
     };
@@ -71,9 +71,9 @@ fn every_site_has_a_turn_before_any_has_its_second() {
 #[test]
 fn last_ready_task_waits_for_the_other_one_of_its_site() {
     let mut input = waiting(&["a", "a"], 2);
-    input.members[1].condition = Condition::NotReady;
+    input.members[1].availability = Availability::NotReady;
     assert_eq!(plan(&input).next, switch(&[1]));
-    input.members[1].condition = Condition::Changing;
+    input.members[1].availability = Availability::Changing;
     input.members[1].stage = Stage::Skipped(Skip::Unaffected);
     assert_eq!(plan(&input).next, Next::Wait);
 }
@@ -139,22 +139,22 @@ fn move_that_has_lost_its_only_canary_awaits_promotion() {
 fn last_ready_task_beside_a_broken_one_is_left_to_the_catch_up() {
     let mut input = waiting(&["a", "a"], 2);
     let broken = &mut input.members[1];
-    (broken.condition, broken.position, broken.stage) =
-        (Condition::NotReady, Position::Counted, Stage::Skipped(Skip::Unaffected));
+    (broken.availability, broken.position, broken.stage) =
+        (Availability::NotReady, Position::Counted, Stage::Skipped(Skip::Unaffected));
     assert_eq!(plan(&input).next, Next::Wait);
-    assert_eq!(closed_gates(&input), [(NodeId::from_u128(0), (Condition::NotReady, NodeId::from_u128(1)))]);
+    assert_eq!(closed_gates(&input), [(NodeId::from_u128(0), (Availability::NotReady, NodeId::from_u128(1)))]);
     input.tally.passed = 1;
     assert_eq!(plan(&input).next, Next::Complete);
-    input.members[1].condition = Condition::Rebooting;
+    input.members[1].availability = Availability::Rebooting;
     assert_eq!(plan(&input).next, Next::Wait);
 }
 
 #[test]
 fn revocation_waits_for_no_fault_and_no_rollout_for_an_offline_worker() {
     let mut input = waiting(&["a", "a"], 2);
-    (input.members[1].condition, input.members[1].stage) = (Condition::Offline, Stage::Skipped(Skip::Offline));
+    (input.members[1].availability, input.members[1].stage) = (Availability::Offline, Stage::Skipped(Skip::Offline));
     assert_eq!(plan(&input).next, switch(&[0]));
-    input.members[1].condition = Condition::NotReady;
+    input.members[1].availability = Availability::NotReady;
     input.policy.stops_early = false;
     assert_eq!(plan(&input).next, switch(&[0]));
 }

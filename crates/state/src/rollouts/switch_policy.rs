@@ -6,12 +6,12 @@
 //! - It never switches to the target of a rollout that has failed, awaits promotion or was replaced, or of a halted
 //!   catch-up, or while it is frozen.
 //!
-//! The terms are derived anew in every plan, so a changed option reaches the tasks that are already staged.
+//! The policy is derived anew in every plan, so a changed option reaches the tasks that are already staged.
 
 use crate::flows::Flows;
-use crate::flows::deployments::Terms;
+use crate::flows::deployments::SwitchPolicy;
 use crate::flows::record::Instance;
-use crate::flows::rollout::{Rollout, Track};
+use crate::flows::rollout::{Rollout, RolloutSubject};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::timers::{Timer, Timers};
@@ -51,45 +51,49 @@ pub(crate) fn uses_window(flows: &Flows, instance: &Instance, task: &Task, to: u
     applies && flows.new_tasks().is_autonomous(task) && to > task.running_spec()
 }
 
-/// The terms of a task whose wave has come.
-pub(super) fn released(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> Terms {
+/// The policy of a task whose wave has come.
+pub(super) fn released(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> SwitchPolicy {
     let target = instance.specification(to);
     let is_protected = target.auto_rollback || task.running_spec() < target.protects_below;
     let trial = if is_protected || task.is_hand_run() { flows.new_tasks().trial(instance, task, to) } else { None };
-    Terms {
+    SwitchPolicy {
         wave_wait: WaveWait::Never,
         uses_window: uses_window(flows, instance, task, to),
         trial: trial.map(|trial| Trial { only_adoption: !is_protected, ..trial }),
     }
 }
 
-/// The terms of a task that waits for its wave.
-pub(super) fn staged(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> Terms {
-    let terms = released(flows, instance, task, to);
-    let may_switch_offline = terms.uses_window && terms.trial.is_some() && !task.is_hand_run();
-    Terms { wave_wait: if may_switch_offline { WaveWait::WhileConnected } else { WaveWait::Always }, ..terms }
+/// The policy of a task that waits for its wave.
+pub(super) fn staged(flows: &Flows, instance: &Instance, task: &Task, to: u32) -> SwitchPolicy {
+    let switch_policy = released(flows, instance, task, to);
+    let may_switch_offline = switch_policy.uses_window && switch_policy.trial.is_some() && !task.is_hand_run();
+    SwitchPolicy {
+        wave_wait: if may_switch_offline { WaveWait::WhileConnected } else { WaveWait::Always },
+        ..switch_policy
+    }
 }
 
-/// The terms that a task with a pending change must have now.
-pub(super) fn current(flows: &Flows, instance: &Instance, task: &Task, node: &Node) -> Terms {
-    let (to, last) = (task.spec(), task.terms());
-    let has_window_closed = last.uses_window && task.phase() == Some(Phase::Staged) && task.has_current_terms();
+/// The policy that a task with a pending change must have now.
+pub(super) fn current(flows: &Flows, instance: &Instance, task: &Task, node: &Node) -> SwitchPolicy {
+    let (to, last) = (task.spec(), task.switch_policy());
+    let has_window_closed = last.uses_window && task.phase() == Some(Phase::Staged) && task.has_current_switch_policy();
     let is_in_wave = last.wave_wait == WaveWait::Never
         && !node.is_disconnected()
         && !has_window_closed
         && !task.has_failed_adoption();
-    let has_turn = rollout_to(instance, to).is_some_and(|it| task.turn_since(Track::Spec, it.revision).is_some());
+    let has_turn =
+        rollout_to(instance, to).is_some_and(|it| task.turn_since(RolloutSubject::Spec, it.revision).is_some());
     let catches_up = || {
         !flows.specs().work_differs(instance, &instance.specification(to), &instance.specification(instance.spec()))
-            && (is_in_wave || flows.catch_ups().halted_rollout(instance, Track::Spec).is_none())
+            && (is_in_wave || flows.catch_ups().halted_rollout(instance, RolloutSubject::Spec).is_none())
     };
     let is_target = (has_turn || catches_up()) && !instance.freeze().matches(node);
     if !is_target && (flows.nodes().can_stage(node.id) || !is_in_wave) {
-        Terms { wave_wait: WaveWait::Always, ..last }
+        SwitchPolicy { wave_wait: WaveWait::Always, ..last }
     } else if is_in_wave {
-        let terms = released(flows, instance, task, to);
+        let switch_policy = released(flows, instance, task, to);
         // A task that was released outside the window, as a canary or by `task restart`, does not wait for it later.
-        Terms { uses_window: terms.uses_window && last.uses_window, ..terms }
+        SwitchPolicy { uses_window: switch_policy.uses_window && last.uses_window, ..switch_policy }
     } else {
         staged(flows, instance, task, to)
     }

@@ -3,13 +3,15 @@
 
 use super::planner::{self, Decision, Next, Wave};
 use super::stage::Stage;
-use super::survey::{Need, Survey};
-use super::terms;
-use crate::flows::deployments::Terms;
+use super::switch_policy;
+use super::view::{Need, RolloutView};
+use crate::flows::deployments::SwitchPolicy;
 use crate::flows::numbered_specs::Specification;
 use crate::flows::options::{Distribution, UpgradeOptions};
 use crate::flows::record::{DesiredInstanceState, Instance};
-use crate::flows::rollout::{Purpose, Rollout, RolloutPlan, Step, TaskStep, Track, TurnResult, VersionWarning};
+use crate::flows::rollout::{
+    Purpose, Rollout, RolloutPlan, RolloutSubject, Step, TaskStep, TurnResult, VersionWarning,
+};
 use crate::flows::tasks::Task;
 use crate::gate::is_up;
 use crate::machine::State;
@@ -25,7 +27,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// A plan for one instance, while it is being made.
-pub(super) struct Draft {
+pub(super) struct PlanBuilder {
     /// The state after the steps so far.
     pub(super) state: State,
     plan: RolloutPlan,
@@ -33,29 +35,29 @@ pub(super) struct Draft {
 
 type TaskSteps = Vec<(NodeId, TaskStep)>;
 
-impl Draft {
+impl PlanBuilder {
     /// Plans the steps of a request, and those that follow at once.
     pub(super) fn plan(
         state: &State,
         name: &str,
         request: impl FnOnce(&mut Self) -> Result<(), Failure>,
     ) -> Result<RolloutPlan, Failure> {
-        let mut draft = Self::new(state, state.flows.instances.find_active(name)?);
-        request(&mut draft)?;
-        draft.advance(&mut Timers::default())?;
-        draft.resend_min_ready(state)?;
-        Ok(draft.plan)
+        let mut builder = Self::new(state, state.flows.instances.find_active(name)?);
+        request(&mut builder)?;
+        builder.advance(&mut Timers::default())?;
+        builder.resend_min_ready(state)?;
+        Ok(builder.plan)
     }
 
     /// Plans the steps that are due, if there are any.
     pub(super) fn plan_progress(state: &State, instance: &Instance, timers: &mut Timers) -> Option<RolloutPlan> {
-        if !has_work(state, instance, Track::Spec) && !has_work(state, instance, Track::Secrets) {
+        if !has_work(state, instance, RolloutSubject::Spec) && !has_work(state, instance, RolloutSubject::Secrets) {
             return None;
         }
-        let mut draft = Self::new(state, instance);
-        let result = draft.advance(timers);
-        debug_assert_eq!(result, Ok(()), "after {:?}", draft.plan);
-        (!draft.plan.steps.is_empty()).then_some(draft.plan)
+        let mut builder = Self::new(state, instance);
+        let result = builder.advance(timers);
+        debug_assert_eq!(result, Ok(()), "after {:?}", builder.plan);
+        (!builder.plan.steps.is_empty()).then_some(builder.plan)
     }
 
     fn new(state: &State, instance: &Instance) -> Self {
@@ -87,13 +89,13 @@ impl Draft {
         Ok(())
     }
 
-    /// Adds a step for the tasks that satisfy a condition.
+    /// Adds a step for the tasks that satisfy a predicate.
     pub(super) fn push_where(
         &mut self,
         step: TaskStep,
-        condition: &dyn Fn(&State, &Task) -> bool,
+        predicate: &dyn Fn(&State, &Task) -> bool,
     ) -> Result<(), Failure> {
-        let tasks = self.state.flows.tasks.of_instance(&self.plan.instance).filter(|task| condition(&self.state, task));
+        let tasks = self.state.flows.tasks.of_instance(&self.plan.instance).filter(|task| predicate(&self.state, task));
         self.push_tasks(tasks.map(|task| (task.node, step)).collect())
     }
 
@@ -134,94 +136,98 @@ impl Draft {
 
     /// Secrets come first, so that a task which catches up with both starts its new version with the new values.
     fn advance(&mut self, timers: &mut Timers) -> Result<(), Failure> {
-        self.advance_track(Track::Secrets, timers)?;
-        self.advance_track(Track::Spec, timers)
+        self.advance_track(RolloutSubject::Secrets, timers)?;
+        self.advance_track(RolloutSubject::Spec, timers)
     }
 
-    fn advance_track(&mut self, track: Track, timers: &mut Timers) -> Result<(), Failure> {
+    fn advance_track(&mut self, subject: RolloutSubject, timers: &mut Timers) -> Result<(), Failure> {
         let instance = self.instance();
-        if !has_work(&self.state, &instance, track) {
+        if !has_work(&self.state, &instance, subject) {
             return Ok(());
         }
-        if instance.active_rollout(Track::Spec).is_none() {
-            let recovered = TaskStep::Record(Track::Spec, TurnResult::Passed);
+        if instance.active_rollout(RolloutSubject::Spec).is_none() {
+            let recovered = TaskStep::Record(RolloutSubject::Spec, TurnResult::Passed);
             self.push_where(recovered, &|state, task| has_recovered(state, &instance, task))?;
             self.push_where(TaskStep::Reopen, &|state, task| is_prepared_after_failure(state, &instance, task))?;
         }
         let instance = self.instance();
-        let rollout = instance.active_rollout(track);
+        let rollout = instance.active_rollout(subject);
         let must_wait = match rollout {
             Some(rollout) => self.state.flows.rollout_wait_reason(&instance, rollout).is_some(),
             None => instance.desired_state == DesiredInstanceState::Paused,
         };
-        if track == Track::Spec {
-            self.update_terms(timers)?;
+        if subject == RolloutSubject::Spec {
+            self.update_switch_policy(timers)?;
         }
-        if must_wait || (track == Track::Spec && is_resuming(&self.state, &instance, timers)) {
+        if must_wait || (subject == RolloutSubject::Spec && is_resuming(&self.state, &instance, timers)) {
             return Ok(());
         }
-        if track == Track::Spec {
+        if subject == RolloutSubject::Spec {
             self.adopt_unchanged(timers)?;
         }
         let state = self.state.clone();
-        let survey = Survey::new(&state, &instance, track, rollout);
-        let input = survey.input(timers);
-        if survey.waves.is_none() {
-            return self.send_wave(&survey, track, &planner::next_wave(&input, input.tally), timers);
+        let view = RolloutView::new(&state, &instance, subject, rollout);
+        let input = view.input(timers);
+        if view.waves.is_none() {
+            return self.send_wave(&view, subject, &planner::next_wave(&input, input.tally), timers);
         }
         let Decision { results, reason, next } = planner::plan(&input);
-        self.record(track, results)?;
+        self.record(subject, results)?;
         if matches!(input.moves, Stage::Failed(_)) {
             self.push(Step::FailMove)?;
         }
         if let Some((worker, reason)) = reason {
             let task = worker.and_then(|worker| state.flows.tasks.at(&instance.name, worker));
             let subject = task.map(|task| format!("task {} on '{}' ", task.id, state.nodes().node_name(task.node)));
-            self.push(Step::SetReason(track, subject.unwrap_or_default() + &reason, task.map(|task| task.id.clone())))?;
+            self.push(Step::SetReason(
+                subject,
+                subject.unwrap_or_default() + &reason,
+                task.map(|task| task.id.clone()),
+            ))?;
         }
-        match (next, track) {
+        match (next, subject) {
             (Next::Wait, _) => return Ok(()),
             (Next::Preflight(worker), _) => {
-                let terms = Terms { wave_wait: WaveWait::Always, ..Terms::default() };
-                return self.push_tasks(vec![(worker, TaskStep::Deploy(survey.to, terms))]);
+                let switch_policy = SwitchPolicy { wave_wait: WaveWait::Always, ..SwitchPolicy::default() };
+                return self.push_tasks(vec![(worker, TaskStep::Deploy(view.to, switch_policy))]);
             }
-            (Next::Wave(wave), _) if rollout.is_none() => return self.send_wave(&survey, track, &wave, timers),
-            (Next::Wave(wave), _) => return self.start_wave(&survey, track, &wave, timers),
+            (Next::Wave(wave), _) if rollout.is_none() => return self.send_wave(&view, subject, &wave, timers),
+            (Next::Wave(wave), _) => return self.start_wave(&view, subject, &wave, timers),
             (Next::AwaitPromotion, _) => self.push(Step::AwaitPromotion)?,
-            (Next::Fail, Track::Spec) => self.fail()?,
-            (Next::Complete, Track::Spec) => self.complete()?,
+            (Next::Fail, RolloutSubject::Spec) => self.fail()?,
+            (Next::Complete, RolloutSubject::Spec) => self.complete()?,
             // Secrets are never rolled back automatically: the old value may have leaked.
-            (Next::Fail, Track::Secrets) => self.push(Step::Fail(track))?,
-            (Next::Complete, Track::Secrets) => self.push(Step::Complete(track))?,
+            (Next::Fail, RolloutSubject::Secrets) => self.push(Step::Fail(subject))?,
+            (Next::Complete, RolloutSubject::Secrets) => self.push(Step::Complete(subject))?,
         }
-        self.advance_track(track, timers)
+        self.advance_track(subject, timers)
     }
 
-    fn record(&mut self, track: Track, results: Vec<(NodeId, TurnResult)>) -> Result<(), Failure> {
+    fn record(&mut self, subject: RolloutSubject, results: Vec<(NodeId, TurnResult)>) -> Result<(), Failure> {
         let instance = self.instance();
         let can_recover =
-            self.state.level() >= GATE && track == Track::Spec && instance.active_rollout(track).is_none();
+            self.state.level() >= GATE && subject == RolloutSubject::Spec && instance.active_rollout(subject).is_none();
         let steps = results.into_iter().map(|(worker, result)| {
             let earlier = self.state.flows.tasks.at(&instance.name, worker).and_then(|task| task.turns.spec?.result);
             let is_relapse = can_recover && result == TurnResult::Failed && earlier == Some(TurnResult::Passed);
-            (worker, TaskStep::Record(track, if is_relapse { TurnResult::Relapsed } else { result }))
+            (worker, TaskStep::Record(subject, if is_relapse { TurnResult::Relapsed } else { result }))
         });
         self.push_tasks(steps.collect())
     }
 
-    fn update_terms(&mut self, timers: &mut Timers) -> Result<(), Failure> {
+    fn update_switch_policy(&mut self, timers: &mut Timers) -> Result<(), Failure> {
         let (flows, instance) = (&self.state.flows, self.instance());
         let mut steps = Vec::new();
-        for (task, node) in flows.placed_tasks(&instance).filter(|(task, _)| terms::is_pending(task)) {
-            let terms = terms::current(flows, &instance, task, node);
-            if terms::is_cut_off(flows, task, node, timers)
+        for (task, node) in flows.placed_tasks(&instance).filter(|(task, _)| switch_policy::is_pending(task)) {
+            let switch_policy = switch_policy::current(flows, &instance, task, node);
+            if switch_policy::is_cut_off(flows, task, node, timers)
                 && task.has_secrets_in_transit()
                 && flows.check_runnable(&instance, task.running_spec()).is_ok()
             {
                 // The new values must not wait for the change's wave, which sends the change again.
-                steps.push((node.id, TaskStep::Deploy(task.running_spec(), Terms::default())));
-            } else if terms != task.terms() {
-                steps.push((node.id, TaskStep::SetTerms(terms)));
+                steps.push((node.id, TaskStep::Deploy(task.running_spec(), SwitchPolicy::default())));
+            } else if switch_policy != task.switch_policy() {
+                steps.push((node.id, TaskStep::SetSwitchPolicy(switch_policy)));
             }
         }
         self.push_tasks(steps)
@@ -230,33 +236,40 @@ impl Draft {
     /// Gives the target's number to the tasks that stay and need no restart. Before the promotion, only to canaries.
     fn adopt_unchanged(&mut self, timers: &mut Timers) -> Result<(), Failure> {
         let (state, instance) = (self.state.clone(), self.instance());
-        let survey = Survey::new(&state, &instance, Track::Spec, instance.active_rollout(Track::Spec));
-        let leaving = survey
+        let view =
+            RolloutView::new(&state, &instance, RolloutSubject::Spec, instance.active_rollout(RolloutSubject::Spec));
+        let leaving = view
             .moving_placement()
-            .map(|placement| state.flows.moves().workers_to_remove(&instance, survey.to, placement));
+            .map(|placement| state.flows.moves().workers_to_remove(&instance, view.to, placement));
         let leaving = BTreeSet::from_iter(leaving.unwrap_or_default());
-        let can_be_canary = survey.canary_matcher();
+        let can_be_canary = view.canary_matcher();
         let (mut renumbered, mut enrolled) = (Vec::new(), Vec::new());
         for (task, node) in state.flows.placed_tasks(&instance) {
-            let is_included = if survey.canary().is_some() { can_be_canary(node) } else { !leaving.contains(&node.id) };
-            let need = survey.need(task, node, timers);
+            let is_included = if view.canary().is_some() { can_be_canary(node) } else { !leaving.contains(&node.id) };
+            let need = view.need(task, node, timers);
             if is_included && matches!(need, Need::Renumber | Need::Verify) {
-                renumbered.push((node.id, TaskStep::Renumber(survey.to)));
+                renumbered.push((node.id, TaskStep::Renumber(view.to)));
             }
             if is_included && need == Need::Verify {
-                enrolled.push((node.id, TaskStep::Enroll(Track::Spec, survey.baseline(task))));
+                enrolled.push((node.id, TaskStep::Enroll(RolloutSubject::Spec, view.baseline(task))));
             }
         }
         self.push_tasks(renumbered)?;
         self.push_tasks(enrolled)
     }
 
-    fn start_wave(&mut self, survey: &Survey, track: Track, wave: &Wave, timers: &mut Timers) -> Result<(), Failure> {
+    fn start_wave(
+        &mut self,
+        view: &RolloutView,
+        subject: RolloutSubject,
+        wave: &Wave,
+        timers: &mut Timers,
+    ) -> Result<(), Failure> {
         if wave.switch.len() + wave.add.len() + wave.remove.len() > 0 {
-            self.push(Step::StartWave(track))?;
+            self.push(Step::StartWave(subject))?;
         }
-        self.send_wave(survey, track, wave, timers)?;
-        let Some(placement) = survey.moving_placement() else { return Ok(()) };
+        self.send_wave(view, subject, wave, timers)?;
+        let Some(placement) = view.moving_placement() else { return Ok(()) };
         // A removed task leaves room for its replacement, which the placer adds once it has exited.
         self.push(Step::SetLimit(self.state.flows.tasks.assigned(&placement.target).count() + wave.add.len()))?;
         self.push_tasks(wave.remove.iter().map(|worker| (*worker, TaskStep::Remove)).collect())?;
@@ -267,8 +280,14 @@ impl Draft {
     }
 
     /// Sends the target to the tasks that a wave stages or switches.
-    fn send_wave(&mut self, survey: &Survey, track: Track, wave: &Wave, timers: &mut Timers) -> Result<(), Failure> {
-        let (state, instance, to) = (&self.state, self.instance(), survey.to);
+    fn send_wave(
+        &mut self,
+        view: &RolloutView,
+        subject: RolloutSubject,
+        wave: &Wave,
+        timers: &mut Timers,
+    ) -> Result<(), Failure> {
+        let (state, instance, to) = (&self.state, self.instance(), view.to);
         let [mut sent, mut restarted, mut enrolled, mut watched] = [const { Vec::new() }; 4];
         let staged = wave.stage.iter().map(|worker| (*worker, true));
         for (worker, is_staged) in staged.chain(wave.switch.iter().map(|worker| (*worker, false))) {
@@ -276,22 +295,22 @@ impl Draft {
             else {
                 continue;
             };
-            let need = survey.need(task, node, timers);
-            let released = terms::released(&state.flows, &instance, task, to);
+            let need = view.need(task, node, timers);
+            let released = switch_policy::released(&state.flows, &instance, task, to);
             let step = match need {
-                _ if track == Track::Secrets => TaskStep::UpdateSecrets,
-                _ if is_staged => TaskStep::Deploy(to, terms::staged(&state.flows, &instance, task, to)),
-                Need::Sent => TaskStep::SetTerms(released),
-                _ => TaskStep::Deploy(to, Terms { uses_window: false, ..released }),
+                _ if subject == RolloutSubject::Secrets => TaskStep::UpdateSecrets,
+                _ if is_staged => TaskStep::Deploy(to, switch_policy::staged(&state.flows, &instance, task, to)),
+                Need::Sent => TaskStep::SetSwitchPolicy(released),
+                _ => TaskStep::Deploy(to, SwitchPolicy { uses_window: false, ..released }),
             };
             sent.push((worker, step));
             if need == Need::Restart {
                 restarted.push((worker, TaskStep::Restart));
             }
-            if survey.waves.is_some() {
-                enrolled.push((worker, TaskStep::Enroll(track, survey.baseline(task))));
+            if view.waves.is_some() {
+                enrolled.push((worker, TaskStep::Enroll(subject, view.baseline(task))));
             }
-            if track == Track::Spec && instance.active_rollout(track).is_none() {
+            if subject == RolloutSubject::Spec && instance.active_rollout(subject).is_none() {
                 watched.push((worker, TaskStep::Watch));
             }
         }
@@ -305,10 +324,10 @@ impl Draft {
             (failed.options.auto_rollback || is_stranded(&self.state, &instance)) && failed.spec() != current;
         if rolls_back && let Err(refusal) = self.state.flows.check_keeps_adopted(&instance, current) {
             let reason = format!("{}; {}", failed.reason.as_deref().unwrap_or_default(), refusal.message);
-            self.push(Step::SetReason(Track::Spec, reason, failed.failed_task.clone()))?;
+            self.push(Step::SetReason(RolloutSubject::Spec, reason, failed.failed_task.clone()))?;
             rolls_back = false;
         }
-        self.push(Step::Fail(Track::Spec))?;
+        self.push(Step::Fail(RolloutSubject::Spec))?;
         if failed.spec() != current {
             self.set_warning(failed.spec(), Some(VersionWarning::UpgradeFailed))?;
         }
@@ -324,9 +343,9 @@ impl Draft {
         let before = self.instance();
         let revision = before.rollout.as_ref().map_or(0, |rollout| rollout.revision);
         self.push_where(TaskStep::Watch, &|_, task| {
-            task.turn_since(Track::Spec, revision).is_some_and(|turn| turn.result.is_none())
+            task.turn_since(RolloutSubject::Spec, revision).is_some_and(|turn| turn.result.is_none())
         })?;
-        self.push(Step::Complete(Track::Spec))?;
+        self.push(Step::Complete(RolloutSubject::Spec))?;
         self.set_warning(self.instance().spec(), None)?;
         // A task's data policy depends on the instance's version too.
         if self.state.flows.apps.data_policy(&before) != self.state.flows.apps.data_policy(&self.instance()) {
@@ -356,29 +375,30 @@ pub(super) fn draft_context(state: &State) -> ApplyContext {
     ApplyContext { index: state.applied() + 1, now_ms: 0, reply_budget: 0 }
 }
 
-/// A quick test that spares an idle instance the survey, which the leader would repeat several times a second.
-pub(super) fn has_work(state: &State, instance: &Instance, track: Track) -> bool {
+/// A quick test that spares an idle instance a view of its tasks, which the leader would repeat several times a second.
+pub(super) fn has_work(state: &State, instance: &Instance, subject: RolloutSubject) -> bool {
     let is_connected = |task: &Task| state.nodes().node(task.node).is_some_and(|node| !node.is_disconnected());
     let freeze = instance.freeze();
     let is_frozen = |task: &Task| state.nodes().node(task.node).is_some_and(|node| freeze.matches(node));
-    let missed = state.flows.catch_ups().missed_rollout(instance, track).map(|rollout| rollout.revision);
+    let missed = state.flows.catch_ups().missed_rollout(instance, subject).map(|rollout| rollout.revision);
     let has_open_turn = |task: &Task| {
         task.should_run()
-            && task.turn_since(track, 0).is_some_and(|turn| Some(turn.rollout) == missed && turn.result.is_none())
+            && task.turn_since(subject, 0).is_some_and(|turn| Some(turn.rollout) == missed && turn.result.is_none())
     };
-    let is_behind = |task: &Task| match track {
+    let is_behind = |task: &Task| match subject {
         _ if has_open_turn(task) && is_connected(task) => true,
-        Track::Spec if terms::is_pending(task) || has_recovered(state, instance, task) => true,
-        Track::Spec => task.spec() != instance.spec() && is_connected(task) && !is_frozen(task),
-        Track::Secrets => !task.secrets.previous.is_empty() && is_connected(task),
+        RolloutSubject::Spec if switch_policy::is_pending(task) || has_recovered(state, instance, task) => true,
+        RolloutSubject::Spec => task.spec() != instance.spec() && is_connected(task) && !is_frozen(task),
+        RolloutSubject::Secrets => !task.secrets.previous.is_empty() && is_connected(task),
     };
-    instance.active_rollout(track).is_some() || state.flows.tasks.of_instance(&instance.name).any(is_behind)
+    instance.active_rollout(subject).is_some() || state.flows.tasks.of_instance(&instance.name).any(is_behind)
 }
 
 /// The result with which a task counts in the current catch-up.
 fn catch_up_result(state: &State, instance: &Instance, task: &Task) -> Option<TurnResult> {
-    let (turn, missed) = task.turns.spec.zip(state.flows.catch_ups().missed_rollout(instance, Track::Spec))?;
-    let counts = task.should_run() && instance.active_rollout(Track::Spec).is_none() && missed.revision == turn.rollout;
+    let (turn, missed) = task.turns.spec.zip(state.flows.catch_ups().missed_rollout(instance, RolloutSubject::Spec))?;
+    let counts =
+        task.should_run() && instance.active_rollout(RolloutSubject::Spec).is_none() && missed.revision == turn.rollout;
     turn.result.filter(|_| counts)
 }
 
@@ -408,8 +428,9 @@ fn is_prepared_after_failure(state: &State, instance: &Instance, task: &Task) ->
 
 /// Whether the tasks of a stopped instance are still starting again. Until then a wave would take them for broken ones.
 fn is_resuming(state: &State, instance: &Instance, timers: &mut Timers) -> bool {
-    let waves =
-        instance.active_rollout(Track::Spec).or_else(|| state.flows.catch_ups().missed_rollout(instance, Track::Spec));
+    let waves = instance
+        .active_rollout(RolloutSubject::Spec)
+        .or_else(|| state.flows.catch_ups().missed_rollout(instance, RolloutSubject::Spec));
     let Some(waves) = waves.filter(|waves| waves.wave_revision < instance.revision) else { return false };
     let is_placing = || {
         let cause = state.unplaced(instance, 0).map(|unplaced| unplaced.cause);

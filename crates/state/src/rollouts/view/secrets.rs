@@ -1,7 +1,7 @@
 //! What a task needs to get the newest secret values.
 
-use super::{Need, Survey};
-use crate::flows::rollout::{Baseline, Track, TurnResult};
+use super::{Need, RolloutView};
+use crate::flows::rollout::{Baseline, RolloutSubject, TurnResult};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::rollouts::planner::Position;
@@ -9,7 +9,7 @@ use crate::rollouts::stage::{Attempt, Skip, Stage};
 use crate::timers::Timers;
 use longshore_wire::verdict::Verdict;
 
-impl Survey<'_> {
+impl RolloutView<'_> {
     pub(super) fn secrets_need(&self, task: &Task, node: &Node) -> Need {
         let flows = &self.state.flows;
         match self.rollout {
@@ -55,7 +55,7 @@ impl Survey<'_> {
     pub(super) fn is_catching_up_secrets(&self, task: &Task, node: &Node) -> bool {
         let flows = &self.state.flows;
         flows.legacy().must_catch_up_secrets(self.instance, task, node)
-            && flows.catch_ups().halted_rollout(self.instance, Track::Secrets).is_none()
+            && flows.catch_ups().halted_rollout(self.instance, RolloutSubject::Secrets).is_none()
     }
 
     fn is_revoking(&self) -> bool {
@@ -63,7 +63,8 @@ impl Survey<'_> {
     }
 
     fn is_changing_spec(&self, task: &Task, since: u64) -> bool {
-        let turn = self.instance.unfinished_rollout().and_then(|other| task.turn_since(Track::Spec, other.revision));
+        let turn =
+            self.instance.unfinished_rollout().and_then(|other| task.turn_since(RolloutSubject::Spec, other.revision));
         let is_unproven = turn.is_some_and(|turn| turn.result != Some(TurnResult::Passed));
         !task.is_staged() && (task.attempt() > since || is_unproven)
     }

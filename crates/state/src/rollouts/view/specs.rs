@@ -1,19 +1,19 @@
 //! What a task needs to reach a specification.
 
 use super::secrets::secrets_revision;
-use super::{Need, Survey};
-use crate::flows::rollout::{Rollout, Track, TurnResult};
+use super::{Need, RolloutView};
+use crate::flows::rollout::{Rollout, RolloutSubject, TurnResult};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::rollouts::planner::Position;
 use crate::rollouts::stage::is_kept_since;
-use crate::rollouts::terms;
+use crate::rollouts::switch_policy;
 use crate::timers::Timers;
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::Cause;
 
-impl Survey<'_> {
+impl RolloutView<'_> {
     pub(super) fn spec_need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
         let turn = self.turn(task);
         let need = match self.rollout {
@@ -23,7 +23,7 @@ impl Survey<'_> {
         };
         let would_switch = match need {
             Need::Change | Need::Restart => true,
-            Need::Sent => terms::is_pending(task) && turn.is_none_or(|turn| turn.result.is_none()),
+            Need::Sent => switch_policy::is_pending(task) && turn.is_none_or(|turn| turn.result.is_none()),
             Need::Nothing | Need::Renumber | Need::Verify | Need::Unstage => false,
         };
         if would_switch && self.freeze.matches(node) { Need::Nothing } else { need }
@@ -31,11 +31,11 @@ impl Survey<'_> {
 
     pub(super) fn spec_position(&self, task: &Task, node: &Node, need: Need) -> Position {
         let flows = &self.state.flows;
-        let is_due = task.phase() == Some(Phase::Due) && task.has_current_terms();
+        let is_due = task.phase() == Some(Phase::Due) && task.has_current_switch_policy();
         match need {
-            Need::Sent if !terms::is_pending(task) || !task.waits_for_wave() => Position::InWave,
-            Need::Sent if task.terms().uses_window && !is_due => Position::BeforeWindow,
-            Need::Change if terms::uses_window(flows, self.instance, task, self.to) => {
+            Need::Sent if !switch_policy::is_pending(task) || !task.waits_for_wave() => Position::InWave,
+            Need::Sent if task.switch_policy().uses_window && !is_due => Position::BeforeWindow,
+            Need::Change if switch_policy::uses_window(flows, self.instance, task, self.to) => {
                 let is_new = task.status.is_none() && flows.deployments().is_on_its_way(task);
                 if is_new { Position::Deferred } else { Position::BeforeWindow }
             }
@@ -49,7 +49,7 @@ impl Survey<'_> {
 
     fn has_earlier_adoption(&self) -> bool {
         let is_in_wave =
-            |task: &Task| self.turn(task).is_some_and(|turn| turn.result.is_none()) && !terms::is_pending(task);
+            |task: &Task| self.turn(task).is_some_and(|turn| turn.result.is_none()) && !switch_policy::is_pending(task);
         let may_begin = |task: &Task| {
             let has_earlier_turn =
                 task.turns.spec.is_some_and(|turn| turn.result.is_none()) && self.turn(task).is_none();
@@ -67,7 +67,7 @@ impl Survey<'_> {
     /// it has replaced: what they started has yet to be judged.
     fn rollout_need(&self, rollout: &Rollout, task: &Task) -> Need {
         let is_of_series = task
-            .turn_since(Track::Spec, rollout.first_revision)
+            .turn_since(RolloutSubject::Spec, rollout.first_revision)
             .is_some_and(|turn| !rollout.is_retry || turn.result != Some(TurnResult::Passed));
         let is_target_new = !self.has_target_work(self.instance.spec());
         let is_unproven = || {
@@ -127,8 +127,8 @@ impl Survey<'_> {
         // What a failed or unpromoted rollout has changed stays until the operator decides, and so does what a failed
         // rollback has not reached.
         if let Some(rollout) = self.instance.unfinished_rollout().filter(|rollout| !rollout.is_retry) {
-            let is_of_series = task.turn_since(Track::Spec, rollout.first_revision).is_some();
-            let is_cut_off = terms::is_cut_off(&self.state.flows, task, node, timers);
+            let is_of_series = task.turn_since(RolloutSubject::Spec, rollout.first_revision).is_some();
+            let is_cut_off = switch_policy::is_cut_off(&self.state.flows, task, node, timers);
             if (is_of_series || [task.spec(), self.to].contains(&rollout.spec())) && !is_cut_off {
                 return Need::Nothing;
             }
@@ -139,11 +139,13 @@ impl Survey<'_> {
     /// Whether a task that has passed is failing now, which cancels its pass. A rollout with a window runs for days,
     /// so a single crash does not count there. After the rollout, a failure counts only while it can stop another task.
     pub(super) fn has_relapsed(&self, task: &Task) -> bool {
-        let Some(rollout) = self.waves.filter(|rollout| self.track == Track::Spec && !rollout.is_rollback) else {
+        let Some(rollout) = self.waves.filter(|rollout| self.subject == RolloutSubject::Spec && !rollout.is_rollback)
+        else {
             return false;
         };
-        let has_passed =
-            task.turn_since(Track::Spec, rollout.revision).is_some_and(|turn| turn.result == Some(TurnResult::Passed));
+        let has_passed = task
+            .turn_since(RolloutSubject::Spec, rollout.revision)
+            .is_some_and(|turn| turn.result == Some(TurnResult::Passed));
         let is_own_process = task.spec() == self.to
             && task.runs_desired_spec()
             && !is_kept_since(task, task.attempt().max(rollout.first_revision))

@@ -3,7 +3,7 @@
 //! An exclusive task exits before its replacement is placed, so no worker would prepare a new version while the task
 //! serves. Before the first wave, one such task therefore stages the target without switching: the *preflight*.
 
-use super::Survey;
+use super::RolloutView;
 use crate::flows::rollout::{Baseline, Rollout};
 use crate::flows::tasks::Task;
 use crate::gate::is_up;
@@ -12,7 +12,7 @@ use crate::rollouts::stage::Stage;
 use crate::timers::{Timer, Timers};
 use longshore_wire::NodeId;
 
-impl<'a> Survey<'a> {
+impl<'a> RolloutView<'a> {
     /// See [`Input::moves`](crate::rollouts::planner::Input::moves).
     pub(super) fn moves(&self, leaving: &[NodeId], timers: &mut Timers) -> Stage {
         match self.rollout.filter(|rollout| rollout.limit.is_some()) {

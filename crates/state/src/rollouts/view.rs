@@ -15,9 +15,11 @@ use super::stage::{Attempt, Skip, Stage};
 use crate::flows::deployments::ready_deadline_ms;
 use crate::flows::options::{Batch, Canary, UpgradeOptions};
 use crate::flows::record::Instance;
-use crate::flows::rollout::{Baseline, CanaryPhase, Freeze, Rollout, TargetPlacement, Track, Turn, TurnResult};
+use crate::flows::rollout::{
+    Baseline, CanaryPhase, Freeze, Rollout, RolloutSubject, TargetPlacement, Turn, TurnResult,
+};
 use crate::flows::tasks::Task;
-use crate::gate::{Condition, Gate};
+use crate::gate::{Availability, Gate};
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::timers::Timers;
@@ -27,10 +29,10 @@ use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
 /// The tasks of one instance, relative to one target.
-pub(super) struct Survey<'a> {
+pub(super) struct RolloutView<'a> {
     state: &'a State,
     instance: &'a Instance,
-    track: Track,
+    subject: RolloutSubject,
     /// `None` for a catch-up.
     rollout: Option<&'a Rollout>,
     /// The rollout in which tasks take their turns: `rollout`, or else the one with which they catch up.
@@ -62,18 +64,23 @@ pub(super) enum Need {
     Restart,
 }
 
-impl<'a> Survey<'a> {
-    pub(super) fn new(state: &'a State, instance: &'a Instance, track: Track, rollout: Option<&'a Rollout>) -> Self {
-        let to = match (track, rollout) {
-            (Track::Spec, Some(rollout)) => rollout.spec(),
+impl<'a> RolloutView<'a> {
+    pub(super) fn new(
+        state: &'a State,
+        instance: &'a Instance,
+        subject: RolloutSubject,
+        rollout: Option<&'a Rollout>,
+    ) -> Self {
+        let to = match (subject, rollout) {
+            (RolloutSubject::Spec, Some(rollout)) => rollout.spec(),
             _ => instance.spec(),
         };
         Self {
             state,
             instance,
-            track,
+            subject,
             rollout,
-            waves: rollout.or_else(|| state.flows.catch_ups().missed_rollout(instance, track)),
+            waves: rollout.or_else(|| state.flows.catch_ups().missed_rollout(instance, subject)),
             freeze: instance.freeze(),
             has_stragglers: OnceCell::new(),
             has_earlier_adoption: OnceCell::new(),
@@ -100,7 +107,7 @@ impl<'a> Survey<'a> {
         tasks.retain(|(_, node)| !is_leaving.contains(&node.id));
         // Tasks that have failed in this series come first, and then those that are not on the instance's
         // specification, so earlier canaries are used again.
-        let series_turn = |task: &Task| task.turn_since(self.track, self.rollout?.first_revision);
+        let series_turn = |task: &Task| task.turn_since(self.subject, self.rollout?.first_revision);
         let has_failed = |task: &Task| {
             series_turn(task).is_some_and(|turn| matches!(turn.result, Some(TurnResult::Failed | TurnResult::Relapsed)))
         };
@@ -116,15 +123,17 @@ impl<'a> Survey<'a> {
         let mut member = |(task, node): (&'a Task, &'a Node)| {
             let stage = self.stage(task, node, downloaded_bytes, timers);
             let position = self.position(task, node, self.need(task, node, timers), &stage);
-            let condition = match stage {
+            let availability = match stage {
                 // The change may be what has taken its worker down.
-                Stage::Skipped(Skip::Lost { .. }) => gate.condition(instance, task, node).min(Condition::NotReady),
-                _ if position == Position::InWave && stage.is_active() => Condition::Changing,
-                _ => gate.condition(instance, task, node),
+                Stage::Skipped(Skip::Lost { .. }) => {
+                    gate.availability(instance, task, node).min(Availability::NotReady)
+                }
+                _ if position == Position::InWave && stage.is_active() => Availability::Changing,
+                _ => gate.availability(instance, task, node),
             };
             let was_tried = series_turn(task).is_some_and(|turn| turn.baseline == Baseline::Working);
             let can_be_canary = can_be_canary(node);
-            Member { worker: node.id, site: site(node), stage, position, condition, can_be_canary, was_tried }
+            Member { worker: node.id, site: site(node), stage, position, availability, can_be_canary, was_tried }
         };
         let members = tasks.into_iter().map(&mut member).collect();
         let leaving =
@@ -140,9 +149,9 @@ impl<'a> Survey<'a> {
     }
 
     pub(super) fn need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
-        match self.track {
-            Track::Spec => self.spec_need(task, node, timers),
-            Track::Secrets => self.secrets_need(task, node),
+        match self.subject {
+            RolloutSubject::Spec => self.spec_need(task, node, timers),
+            RolloutSubject::Secrets => self.secrets_need(task, node),
         }
     }
 
@@ -158,9 +167,9 @@ impl<'a> Survey<'a> {
         }
         let baseline = turn.map_or(Baseline::Working, |turn| turn.baseline);
         let attempt = Attempt { downloaded_bytes, ..self.attempt(task, node, baseline) };
-        match self.track {
-            Track::Spec => attempt.spec_stage(timers),
-            Track::Secrets => self.secrets_stage(attempt, timers),
+        match self.subject {
+            RolloutSubject::Spec => attempt.spec_stage(timers),
+            RolloutSubject::Secrets => self.secrets_stage(attempt, timers),
         }
     }
 
@@ -172,7 +181,7 @@ impl<'a> Survey<'a> {
             flows: &self.state.flows,
             task,
             node,
-            track: self.track,
+            subject: self.subject,
             baseline,
             since: task.attempt().max(self.waves.map_or(0, |rollout| rollout.first_revision)),
             stall_deadline_ms: self.options().deadline_ms,
@@ -189,17 +198,17 @@ impl<'a> Survey<'a> {
         if need == Need::Sent && self.turn(task).is_some_and(|turn| turn.result.is_some()) {
             return Position::Counted;
         }
-        let position = match self.track {
-            Track::Spec => self.spec_position(task, node, need),
-            Track::Secrets => self.secrets_position(task, need),
+        let position = match self.subject {
+            RolloutSubject::Spec => self.spec_position(task, node, need),
+            RolloutSubject::Secrets => self.secrets_position(task, need),
         };
         let has_left_wave = position == Position::InWave && *stage == Stage::Skipped(Skip::Offline);
         if has_left_wave { Position::Eligible } else { position }
     }
 
-    /// The task's condition before this series of rollouts, unless one of them has repaired it.
+    /// How the task was doing before this series of rollouts, unless one of them has repaired it.
     pub(super) fn baseline(&self, task: &Task) -> Baseline {
-        match self.rollout.and_then(|rollout| task.turn_since(self.track, rollout.first_revision)) {
+        match self.rollout.and_then(|rollout| task.turn_since(self.subject, rollout.first_revision)) {
             Some(Turn { baseline: Baseline::Failing, result: Some(TurnResult::Passed), .. })
                 if self.state.flows.verdicts().of(task) == Verdict::Healthy =>
             {
@@ -207,7 +216,9 @@ impl<'a> Survey<'a> {
             }
             Some(earlier) => earlier.baseline,
             None if self.state.flows.verdicts().of(task).is_failing() => Baseline::Failing,
-            None if self.track == Track::Spec && task.phase().is_some_and(Phase::is_failure) => Baseline::Behind,
+            None if self.subject == RolloutSubject::Spec && task.phase().is_some_and(Phase::is_failure) => {
+                Baseline::Behind
+            }
             None => Baseline::Working,
         }
     }
@@ -239,7 +250,7 @@ impl<'a> Survey<'a> {
 
     fn policy(&self, task_count: usize) -> Policy {
         let options = self.options();
-        let is_of_spec = self.track == Track::Spec;
+        let is_of_spec = self.subject == RolloutSubject::Spec;
         let erases = !is_of_spec && self.instance.secret_rollout.as_ref().is_some_and(|last| last.kind.erases());
         let batches = [options.batch, self.stored_batch_for_unfrozen().unwrap_or(options.batch)];
         let batch = batches[0].size_for(task_count).min(batches[1].size_for(task_count));
@@ -258,7 +269,7 @@ impl<'a> Survey<'a> {
     fn stored_batch_for_unfrozen(&self) -> Option<Batch> {
         let outside_plan = &self.instance.specs.get(&self.to)?.outside_plan;
         let mut stragglers = self.state.flows.catch_ups().stragglers(self.instance);
-        let applies = self.track == Track::Spec
+        let applies = self.subject == RolloutSubject::Spec
             && self.rollout.is_none()
             && !outside_plan.is_empty()
             && stragglers.any(|(_, node)| outside_plan.contains(&node.short_id));
@@ -268,7 +279,7 @@ impl<'a> Survey<'a> {
     /// A catch-up has the options of the rollout that it has missed.
     fn options(&self) -> UpgradeOptions {
         self.waves
-            .or(self.instance.rollout_of(self.track))
+            .or(self.instance.rollout_of(self.subject))
             .map_or_else(UpgradeOptions::default, |rollout| rollout.options)
     }
 
@@ -280,16 +291,16 @@ impl<'a> Survey<'a> {
 
     fn turn(&self, task: &Task) -> Option<Turn> {
         let revision = self.waves?.revision;
-        let turn = task.turn_since(self.track, revision).filter(|turn| turn.rollout == revision)?;
+        let turn = task.turn_since(self.subject, revision).filter(|turn| turn.rollout == revision)?;
         // A task that can start a change on which it has failed, for example with a new label, catches up anew.
         let is_prepared = task.is_staged()
             && (matches!(task.phase(), Some(Phase::Staged | Phase::Due))
                 || !self.state.flows.nodes().can_stage(task.node));
-        if self.track == Track::Spec && self.rollout.is_none() && turn.result.is_some() && is_prepared {
+        if self.subject == RolloutSubject::Spec && self.rollout.is_none() && turn.result.is_some() && is_prepared {
             return None;
         }
         let turn = if self.has_relapsed(task) { Turn { result: None, ..turn } } else { turn };
-        (self.track == Track::Secrets || task.spec() == self.to).then_some(turn)
+        (self.subject == RolloutSubject::Secrets || task.spec() == self.to).then_some(turn)
     }
 }
 
