@@ -84,7 +84,7 @@ fn problems_of(task: &TaskSummary, now_ms: u64) -> impl Iterator<Item = String> 
     });
     let is_duplicated = reported.is_some_and(|it| it.adoption == Some(AdoptionStage::Duplicated));
     let duplicate = is_duplicated.then(|| "has an old Compose project that runs again on outdated data".to_owned());
-    let obstacle = task.missing_runtime.as_ref().filter(|_| outage.is_none());
+    let obstacle = condition.start_obstacle.as_ref().filter(|_| outage.is_none());
     let obstacle = obstacle.map(|cause| format!("could not start again: {cause}"));
     [outage, change, duplicate, obstacle].into_iter().flatten()
 }

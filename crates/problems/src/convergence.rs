@@ -1,12 +1,11 @@
 //! Says whether an instance has reached its desired state, and why it has not. Commands that wait only show this.
 
-use crate::condition;
 use crate::scan::Inputs;
 use longshore_api::instances::{Convergence, Unsettled, UnsettledReason as Reason};
 use longshore_state::placement::UnplacedCause;
 use longshore_state::{DesiredInstanceState, Distribution, Instance, RolloutState, SkipReason, Task, TaskView};
 use longshore_wire::app::COMPOSE_RUNTIME;
-use longshore_wire::condition::OutageCause;
+use longshore_wire::condition::{Activity, Condition};
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::{NodeState, TaskState};
 use longshore_wire::verdict::Verdict;
@@ -21,8 +20,8 @@ pub fn convergence(inputs: &Inputs, instance: &Instance) -> Convergence {
         convergence.reasons.push(Unsettled { reason, count: 1, task: None, message });
     }
     for task in flows.tasks().of_instance(&instance.name) {
-        let view = flows.task_views().of(task, inputs.worker_state(task.node), inputs.now_ms);
-        let of_process = process_reason(inputs, instance, task, &view);
+        let (view, condition) = flows.condition(task, inputs.worker_state(task.node), (inputs.now_ms, 0));
+        let of_process = process_reason(inputs, instance, task, (&view, &condition));
         convergence.working += usize::from(task.assigned && matches!(of_process, None | Some(Reason::MinReady)));
         for reason in of_process.into_iter().chain(change_reason(inputs, instance, task, &view)) {
             match convergence.reasons.iter_mut().find(|known| known.reason == reason) {
@@ -84,7 +83,12 @@ fn placement_reason(inputs: &Inputs, instance: &Instance) -> Option<(Reason, Opt
 }
 
 /// Why a task's process is not as its instance wants it.
-fn process_reason(inputs: &Inputs, instance: &Instance, task: &Task, view: &TaskView) -> Option<Reason> {
+fn process_reason(
+    inputs: &Inputs,
+    instance: &Instance,
+    task: &Task,
+    (view, condition): (&TaskView, &Condition),
+) -> Option<Reason> {
     let is_offline = inputs.worker_state(task.node) == Some(NodeState::NotConnected);
     let desired = match instance.desired_state {
         DesiredInstanceState::Running => TaskState::Running,
@@ -104,7 +108,7 @@ fn process_reason(inputs: &Inputs, instance: &Instance, task: &Task, view: &Task
         _ if task.is_adopting() && desired == TaskState::Running => Some(Reason::Adoption),
         state if is_offline && !state.is_final() => Some(Reason::NotConnected),
         _ if task.is_hand_run() && desired == TaskState::Running => hand_run_reason(inputs, instance, task),
-        _ if verdict.is_persistent() && is_down(inputs, task, view.state) => {
+        _ if verdict.is_persistent() && is_failing_now(inputs, task, view.state) => {
             Some(if is_being_replaced(instance, task) { Reason::Problem } else { Reason::Failed })
         }
         // It waits for its next run, even if the last has failed. Its preparation may still find that it cannot run.
@@ -114,16 +118,13 @@ fn process_reason(inputs: &Inputs, instance: &Instance, task: &Task, view: &Task
         }
         state if state.is_final() => None,
         state if state != desired => {
-            let (_, condition) =
-                condition::of_task(&inputs.state, task, inputs.worker_state(task.node), (inputs.now_ms, 0));
             // A project may start while a service is down, and a job after a failed run.
-            let is_past =
-                |cause| matches!(cause, OutageCause::ServiceDown | OutageCause::RunFailed) && !verdict.is_failing();
-            let has_problem = condition.outage().is_some_and(|outage| outage.is_critical && !is_past(outage.cause));
+            let has_problem = matches!(&condition.activity, Activity::Down(outage) if outage.is_critical);
             Some(if has_problem { Reason::Problem } else { Reason::Transition })
         }
-        TaskState::Running if !is_scheduled && verdict.is_failing() => Some(Reason::Recovering),
-        TaskState::Running if !is_scheduled && verdict == Verdict::Pending => Some(Reason::MinReady),
+        _ if is_scheduled || desired != TaskState::Running => None,
+        _ if condition.has_failed => Some(Reason::Recovering),
+        _ if condition.activity == Activity::OnTrial => Some(Reason::MinReady),
         _ => None,
     }
 }
@@ -139,7 +140,7 @@ fn hand_run_reason(inputs: &Inputs, instance: &Instance, task: &Task) -> Option<
 
 /// Whether a task that has kept failing is failing now. A process that runs again may have recovered, but a project runs
 /// while its services fail.
-fn is_down(inputs: &Inputs, task: &Task, shown: TaskState) -> bool {
+fn is_failing_now(inputs: &Inputs, task: &Task, shown: TaskState) -> bool {
     match shown {
         TaskState::Running => {
             let runtime =

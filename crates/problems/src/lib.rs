@@ -13,7 +13,6 @@
 
 pub mod blockage;
 mod checks;
-pub mod condition;
 mod convergence;
 mod finding;
 pub mod maintenance;

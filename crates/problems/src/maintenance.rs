@@ -8,7 +8,8 @@ use longshore_api::status::ProblemKind;
 use longshore_state::queue::MachineHealth;
 use longshore_state::{DesiredInstanceState, Distribution, Node, Selector, Task};
 use longshore_wire::NodeId;
-use longshore_wire::task::{DesiredNodeState, TaskState};
+use longshore_wire::condition::{Activity, OutageCause};
+use longshore_wire::task::DesiredNodeState;
 
 /// How a machine compares with what it was before.
 #[derive(Debug, PartialEq, Eq)]
@@ -85,9 +86,13 @@ fn identify(scan: &Scan, finding: &Finding) -> Vec<String> {
 
 /// Whether a task is neither starting nor stopping. If it has ended unexpectedly, that is a problem of its own.
 fn is_up(scan: &Scan, task: &Task) -> bool {
-    use TaskState::{Complete, Paused, Running, Scheduled, Stopped};
-    let view = scan.inputs.state.flows().task_views().of(task, scan.inputs.worker_state(task.node), scan.inputs.now_ms);
-    task.assigned && matches!(view.state, Running | Paused | Scheduled | Complete | Stopped)
+    let inputs = &scan.inputs;
+    let (_, condition) = inputs.state.flows().condition(task, inputs.worker_state(task.node), (inputs.now_ms, 0));
+    match condition.activity {
+        _ if !task.assigned => false,
+        Activity::Down(outage) => matches!(outage.cause, OutageCause::Stopped | OutageCause::Exited),
+        activity => activity != Activity::Changing,
+    }
 }
 
 /// Returns false if an operator has taken an instance off a worker in the meantime.

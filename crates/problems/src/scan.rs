@@ -81,7 +81,7 @@ impl Inputs {
     }
 
     pub fn is_worker_connected(&self, worker: NodeId) -> bool {
-        crate::condition::is_connected(self.worker_state(worker))
+        self.worker_state(worker).is_some_and(NodeState::is_connected)
     }
 
     /// Only a leader marks nodes as down, so without a quorum the replicated flag may be stale.

@@ -4,6 +4,7 @@ pub(crate) mod apps;
 mod archives;
 pub(crate) mod assign;
 mod catalog;
+mod condition;
 pub(crate) mod data;
 pub(crate) mod data_from;
 pub(crate) mod delivery;

@@ -23,7 +23,8 @@ use longshore_wire::NodeId;
 use longshore_wire::deployment::Phase;
 use longshore_wire::service::SITE_LABEL;
 use longshore_wire::task::{DesiredNodeState, TaskState};
-use longshore_wire::verdict::{Cause, Lifetime, Verdict};
+use longshore_wire::verdict::{Lifetime, Verdict};
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a task means for its site. The earlier a variant stands, the more operations wait for it.
@@ -143,18 +144,15 @@ impl<'a> Gate<'a> {
 
     pub(crate) fn availability(&self, instance: &Instance, task: &Task, node: &Node) -> Availability {
         let flows = &self.state.flows;
-        // A task keeps serving until its worker has received a new revision, so the last status counts.
         let state = task.status.as_ref().map(|status| status.state);
-        let verdict = flows.verdicts().of(task);
+        let condition = flows.reported_condition(task);
         // A worker that restarts for new settings is back in a moment, so a task that did not work still counts as such.
-        let is_still_down = || (verdict.is_failing() || !is_up(task)) && self.state.queue().is_configuring(node.id);
+        let is_still_down = || !condition.works() && self.state.queue().is_configuring(node.id);
         let is_connected = !node.is_disconnected() || is_still_down();
         let is_drained = node.desired_state == DesiredNodeState::Drained;
         let is_wanted = instance.desired_state == DesiredInstanceState::Running && !is_drained;
         let is_stopping = state == Some(TaskState::Stopping) || (is_drained && state == Some(TaskState::Running));
-        // While the task cannot start, a hand-run project serves in its place.
-        let is_covered = task.is_hand_run() && verdict.fault().is_some_and(|fault| fault.cause == Cause::Unprepared);
-        let is_broken = is_connected && verdict.is_failing() && !is_covered;
+        let is_broken = is_connected && condition.has_failed;
         let availability = match self.reboots.get(&node.id).map(|target| target.state()) {
             None if is_connected && is_stopping => Availability::Changing,
             _ if !is_wanted || !task.should_run() || task.is_done() => Availability::Idle,
@@ -162,7 +160,7 @@ impl<'a> Gate<'a> {
             Some(_) => Availability::NotReady,
             None if !is_connected => Availability::Offline,
             None if task.is_adopting() => Availability::Changing,
-            None if let Some(availability) = self.availability_in_wave(instance, task, &verdict) => availability,
+            None if let Some(availability) = self.availability_in_wave(instance, task) => availability,
             // Its worker looks for a hand-run project only after the download.
             None if state == Some(TaskState::Fetching)
                 && !is_broken
@@ -171,7 +169,7 @@ impl<'a> Gate<'a> {
                 Availability::OnTrial
             }
             // A task that is still paused is about to resume.
-            None if is_broken || !(is_up(task) || task.state() == TaskState::Paused) => Availability::NotReady,
+            None if !condition.works() => Availability::NotReady,
             None if self.running_reader(&instance.name, node.id).is_some() => Availability::InRun,
             None => Availability::Ready,
         };
@@ -185,7 +183,7 @@ impl<'a> Gate<'a> {
     }
 
     /// The availability of a task that a wave has taken, until it has passed. The wave's deadline bounds that time.
-    fn availability_in_wave(&self, instance: &Instance, task: &Task, verdict: &Verdict) -> Option<Availability> {
+    fn availability_in_wave(&self, instance: &Instance, task: &Task) -> Option<Availability> {
         let has_open_turn = |subject| {
             let waves = instance
                 .active_rollout(subject)
@@ -204,6 +202,7 @@ impl<'a> Gate<'a> {
         let awaits_switch = (of_spec && matches!(task.phase(), Some(Phase::Preparing | Phase::Staged | Phase::Due)))
             || (of_secrets && secrets_phase == Some(Phase::Preparing))
             || ((of_spec || of_secrets) && self.state.flows.deployments().is_on_its_way(task));
+        let verdict = LazyCell::new(|| self.state.flows.verdicts().of(task));
         // A secret's wave may be waiting for the rollback of a broken task.
         let is_judged = of_spec || (of_secrets && instance.running_secret_rollout().is_some() && !verdict.is_failing());
         if awaits_switch || (is_judged && !is_up(task)) {
@@ -232,6 +231,7 @@ impl<'a> Gate<'a> {
     }
 }
 
+/// Whether a task has got past its start, whatever its verdict is.
 pub(crate) fn is_up(task: &Task) -> bool {
     task.is_hand_run()
         || task.status.as_ref().is_some_and(|status| matches!(status.state, TaskState::Running | TaskState::Scheduled))

@@ -138,7 +138,7 @@ impl Cluster {
         let spec =
             InstanceSpec { instance: instance.into(), app: app.into(), flow: "main".into(), on, ..Default::default() };
         self.commit(Command::StartInstance(spec));
-        let revision = self.0.flows().instance(instance).unwrap().revision;
+        let revision = self.0.flows().instances().get(instance).unwrap().revision;
         for worker in workers {
             let moves = vec![(id(*worker), Move::Add)];
             self.commit(Command::Assign(Assignment { instance: instance.into(), revision, moves }));

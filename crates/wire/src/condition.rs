@@ -6,9 +6,21 @@ use crate::adoption::AdoptionStage;
 use crate::deployment::{DeploymentStatus, Phase, Waiting};
 use crate::task::{TaskState, TaskStatus};
 use crate::verdict::{Cause, PENDING_GRACE_MS, Verdict};
+use std::fmt;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Condition {
+pub struct Condition {
+    pub activity: Activity,
+    /// Whether it has failed since it was last started anew, and has not recovered.
+    pub has_failed: bool,
+    /// An outage from before it was last started anew, which only a run or a service's return can end.
+    earlier_outage: Option<Outage>,
+    /// Why it could not start again if it were stopped.
+    pub start_obstacle: Option<StartObstacle>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Activity {
     Serving,
     /// It runs, but has yet to be ready for long enough since its start or its last failure.
     OnTrial,
@@ -59,6 +71,14 @@ pub enum OutageCause {
     NotReady,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StartObstacle {
+    /// Its machine has lost its runtime. The text says what is missing.
+    MissingRuntime(String),
+    /// Its worker cannot prepare another run, for example because a label that a template needs is gone.
+    Unprepared(String),
+}
+
 /// What is known of a task.
 #[derive(Debug, Clone, Copy)]
 pub struct Observation<'a> {
@@ -74,6 +94,8 @@ pub struct Observation<'a> {
     pub is_connected: bool,
     /// Whether the cluster knows that it cannot start the task.
     pub is_withheld: bool,
+    /// Says what its runtime lacks, if its machine has lost that.
+    pub missing_runtime: Option<&'a str>,
 }
 
 /// What a task is meant to do.
@@ -89,21 +111,29 @@ pub struct Expectation {
 
 impl Condition {
     pub fn of(seen: &Observation<'_>, expected: &Expectation) -> Self {
-        if let Some(outage) = seen.outage(expected).or_else(|| seen.lingering_outage()) {
-            return Self::Down(outage);
-        }
-        match seen.state {
-            _ if seen.is_hand_run() => Self::Idle,
-            TaskState::Paused | TaskState::Scheduled => Self::Idle,
-            TaskState::Complete => Self::Finished,
-            TaskState::Running if *seen.verdict == Verdict::Pending || seen.verdict.is_failing() => Self::OnTrial,
-            TaskState::Running => Self::Serving,
-            _ => Self::Changing,
+        Self {
+            activity: seen.outage(expected).map_or_else(|| seen.activity(), Activity::Down),
+            has_failed: seen.has_failed(),
+            earlier_outage: seen.earlier_outage(),
+            start_obstacle: seen.start_obstacle(),
         }
     }
 
+    /// The outage that an operator must hear of.
     pub const fn outage(&self) -> Option<&Outage> {
-        if let Self::Down(outage) = self { Some(outage) } else { None }
+        if let Activity::Down(outage) = &self.activity { Some(outage) } else { self.earlier_outage.as_ref() }
+    }
+
+    /// Whether the task does what is expected of it now. An earlier outage does not count against that.
+    pub const fn works(&self) -> bool {
+        !self.has_failed && matches!(self.activity, Activity::Serving | Activity::OnTrial | Activity::Idle)
+    }
+}
+
+impl fmt::Display for StartObstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::MissingRuntime(reason) | Self::Unprepared(reason)) = self;
+        f.write_str(reason)
     }
 }
 
@@ -145,6 +175,31 @@ impl Outage {
 }
 
 impl Observation<'_> {
+    /// The activity of a task that is not down.
+    fn activity(&self) -> Activity {
+        match self.state {
+            _ if self.is_hand_run() => Activity::Idle,
+            TaskState::Paused | TaskState::Scheduled => Activity::Idle,
+            TaskState::Complete => Activity::Finished,
+            TaskState::Running if *self.verdict == Verdict::Pending || self.verdict.is_failing() => Activity::OnTrial,
+            TaskState::Running => Activity::Serving,
+            _ => Activity::Changing,
+        }
+    }
+
+    fn has_failed(&self) -> bool {
+        // While the task cannot start, a hand-run project serves in its place.
+        let is_covered = self.is_hand_run() && self.verdict.fault().is_some_and(|it| it.cause == Cause::Unprepared);
+        self.verdict.is_failing() && !is_covered
+    }
+
+    fn start_obstacle(&self) -> Option<StartObstacle> {
+        if let Some(reason) = self.missing_runtime {
+            return Some(StartObstacle::MissingRuntime(reason.to_owned()));
+        }
+        Some(StartObstacle::Unprepared(self.reported()?.start_obstacle.as_ref()?.to_string()))
+    }
+
     /// Finds an outage by the task's state and its verdict.
     fn outage(&self, expected: &Expectation) -> Option<Outage> {
         use OutageCause as Is;
@@ -189,7 +244,7 @@ impl Observation<'_> {
 
     /// Finds an outage that the verdict omits. A change clears the verdict, but only a run can show that a job works
     /// again, and a service that was down before a change does not count against it.
-    fn lingering_outage(&self) -> Option<Outage> {
+    fn earlier_outage(&self) -> Option<Outage> {
         let status = self.status.filter(|_| self.state != TaskState::Paused)?;
         let last_run = status.schedule.as_ref().and_then(|schedule| schedule.results.last());
         if let Some(error) = last_run.and_then(|run| run.failure.as_ref()) {
@@ -244,8 +299,16 @@ mod tests {
         let status: TaskStatus = serde_json::from_value(status).unwrap();
         let verdict = status.deployment.as_ref().unwrap().verdict.as_ref().unwrap();
         let (state, status) = (status.state, Some(&status));
-        let seen =
-            Observation { state, status, is_current: true, verdict, down_ms, is_connected: true, is_withheld: false };
+        let seen = Observation {
+            state,
+            status,
+            is_current: true,
+            verdict,
+            down_ms,
+            is_connected: true,
+            is_withheld: false,
+            missing_runtime: None,
+        };
         Condition::of(&seen, &Expectation { keeps_running: true, is_exclusive: false, start_ms: 60_000 })
     }
 
@@ -263,8 +326,25 @@ mod tests {
 
     #[test]
     fn a_task_that_is_not_down_says_whether_it_serves() {
-        assert_eq!(condition("running", &json!({}), 0), Condition::Serving);
-        assert_eq!(condition("running", &json!({"verdict": "pending"}), 0), Condition::OnTrial);
-        assert_eq!(condition("pending", &json!({"adoption": "hand_run"}), u64::MAX), Condition::Idle);
+        assert_eq!(condition("running", &json!({}), 0).activity, Activity::Serving);
+        assert_eq!(condition("running", &json!({"verdict": "pending"}), 0).activity, Activity::OnTrial);
+        assert_eq!(condition("pending", &json!({"adoption": "hand_run"}), u64::MAX).activity, Activity::Idle);
+    }
+
+    #[test]
+    fn a_task_works_unless_its_present_attempt_has_failed() {
+        let failed = |cause| json!({"failed": {"cause": cause, "course": "retrying", "message": null}});
+        assert!(condition("running", &json!({"down_services": ["printer"]}), 0).works());
+        assert!(condition("pending", &json!({"adoption": "hand_run", "verdict": failed("unprepared")}), 0).works());
+        assert!(!condition("pending", &json!({"adoption": "hand_run", "verdict": failed("crashed")}), 0).works());
+        assert!(!condition("paused", &json!({"verdict": failed("crashed")}), 0).works());
+        assert!(!condition("starting", &json!({"verdict": "pending"}), 0).works());
+    }
+
+    #[test]
+    fn a_task_that_serves_may_be_unable_to_start_again() {
+        let found = condition("running", &json!({"start_obstacle": "no label 'vat'"}), 0);
+        assert!(found.works());
+        assert_eq!(found.start_obstacle, Some(StartObstacle::Unprepared("no label 'vat'".to_owned())));
     }
 }

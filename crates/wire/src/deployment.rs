@@ -146,6 +146,9 @@ pub struct DeploymentStatus {
     /// How the task differs from its specification without having failed, for example by a limit that is not enforced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub impairment: Option<StatusMessage>,
+    /// Why the worker could not prepare another run of a task that is running. Workers before 0.9.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_obstacle: Option<StatusMessage>,
     /// The services of a Compose project that are failing, or were stopped through the engine over a minute ago.
     /// Workers before 0.8.0 send none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

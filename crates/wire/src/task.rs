@@ -47,6 +47,10 @@ impl NodeState {
         Self::NotConnected,
     ];
 
+    pub const fn is_connected(self) -> bool {
+        !matches!(self, Self::Launching | Self::Connecting | Self::NotConnected)
+    }
+
     /// Deserializes an unknown state from a later release as `Standby`, so the worker retains its tasks but gets no new
     /// ones.
     pub(crate) fn or_standby<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {

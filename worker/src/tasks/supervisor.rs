@@ -96,6 +96,7 @@ impl TaskSummary {
             down_ms: now_ms.abs_diff(status.since_ms),
             is_connected: true,
             is_withheld: false,
+            missing_runtime: self.missing_runtime.as_deref(),
         };
         let expected = Expectation {
             keeps_running: spec.is_some_and(|it| it.long_running && Lifetime::of(&it.settings, true) != Lifetime::Job),

@@ -15,7 +15,7 @@ use longshore_api::{Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, convert, paginate};
 use longshore_state::{NewEvent, Node};
 use longshore_wire::ClusterUri;
-use longshore_wire::task::DesiredNodeState;
+use longshore_wire::task::{DesiredNodeState, NodeState};
 use std::borrow::Cow;
 use std::cell::LazyCell;
 use std::collections::HashMap;
@@ -92,7 +92,7 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
         }
     };
     let items = nodes().flat_map(|node| {
-        let node_state = (query.states || query.limit.is_some()).then(|| api.api_node_state(&state, node));
+        let node_state = query.states.then(|| api.api_node_state(&state, node));
         values(node).into_iter().map(move |value| (value, node_state))
     });
     let mut counted = summary::count(items);
@@ -102,7 +102,10 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
             status::count_affected(affected, worst, &api.api_node_state(&state, node));
         }
     }
-    summary::limit(counted, query.limit, query.states)
+    let is_missing = |node: &&Node| {
+        matches!(api.node_state(&state, node), None | Some(NodeState::NotConnected | NodeState::Launching))
+    };
+    summary::limit(counted, query.limit, nodes().filter(is_missing).flat_map(values))
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Problem> {

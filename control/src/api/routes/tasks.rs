@@ -9,7 +9,7 @@ use crate::clock::now_ms;
 use longshore_api::tasks::{self, TaskChanged, TaskGone, TaskHealth, TaskQuery, TaskSummaryQuery};
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, convert, paginate};
-use longshore_problems::{blockage, condition};
+use longshore_problems::blockage;
 use longshore_state::{Command, Selector, State, Task};
 use longshore_wire::TaskId;
 use longshore_wire::task::TaskState;
@@ -84,21 +84,21 @@ async fn summary(api: Api, input: Input<0, TaskSummaryQuery>) -> Result<Summary,
         Some("version") => &|task| task.running_version().to_string().into(),
         Some(_) => return Err(Problem::invalid("by: expected `state`, `instance`, `node` or `version`")),
     };
-    let needs_states = states || limit.is_some();
-    let mut counted = summary::count(tasks.iter().map(|task| (group_key(task), needs_states.then(|| state_of(task)))));
+    let mut counted = summary::count(tasks.iter().map(|task| (group_key(task), states.then(|| state_of(task)))));
     for (task, worst) in tasks.iter().filter_map(|task| Some((task, scan.as_ref()?.worst_of_task(task)?))) {
         let shown = if is_blocked(&api, &state, task) { "blocked".to_owned() } else { state_of(task).to_string() };
         status::count_affected(counted.affected.entry(group_key(task).into_owned()).or_default(), worst, &shown);
     }
-    if needs_states {
+    if states {
         for task in tasks.iter().filter(|task| is_blocked(&api, &state, task)) {
             *counted.blocked.entry(group_key(task).into_owned()).or_default() += 1;
         }
-        for task in tasks.into_iter().filter(|task| changes::is_left_behind(&state, task)) {
+        for task in tasks.iter().filter(|task| changes::is_left_behind(&state, task)) {
             *counted.problems.entry(group_key(task).into_owned()).or_default() += 1;
         }
     }
-    summary::limit(counted, limit, states)
+    let unhealthy = tasks.iter().filter(|task| needs_attention(&api, &state, task)).map(|task| group_key(task));
+    summary::limit(counted, limit, unhealthy)
 }
 
 /// The query parameters that select tasks by their worker and status.
@@ -144,18 +144,18 @@ fn filter_by_status<'a>(
                 .is_none_or(|states| states.contains(&convert::task_state(effective_state(api, state, task))))
             && wanted_health.is_none_or(has_health)
             && (!blocked || is_blocked(api, state, task))
-            && (!unhealthy
-                || has_health(TaskHealth::Unhealthy)
-                || is_down(api, state, task)
-                || is_blocked(api, state, task)
-                || changes::is_left_behind(state, task))
+            && (!unhealthy || needs_attention(api, state, task))
             && (!outdated || !changes::is_up_to_date(state, task))
     }))
 }
 
-fn is_down(api: &Context, state: &State, task: &Task) -> bool {
+fn needs_attention(api: &Context, state: &State, task: &Task) -> bool {
     let node_state = state.nodes().node(task.node).and_then(|node| api.node_state(state, node));
-    task.should_run() && condition::of_task(state, task, node_state, (now_ms(), 0)).1.outage().is_some()
+    let (view, condition) = state.flows().condition(task, node_state, (now_ms(), 0));
+    (task.should_run() && condition.outage().is_some())
+        || health(task, view.state) == Some(TaskHealth::Unhealthy)
+        || is_blocked(api, state, task)
+        || changes::is_left_behind(state, task)
 }
 
 fn is_blocked(api: &Context, state: &State, task: &Task) -> bool {

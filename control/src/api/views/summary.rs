@@ -7,9 +7,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 
-/// States that need an operator's attention. With `limit`, the values with the most items in these states are kept.
-const UNHEALTHY_STATES: [&str; 5] = ["not_connected", "launching", "unknown", "lost", "failed"];
-
 /// Counts how often each of a few distinct values occurs. Each is formatted only once, at the end.
 pub(crate) struct Tally<T>(Vec<(T, u64)>);
 
@@ -36,7 +33,7 @@ impl<T: PartialEq + Display> Tally<T> {
     }
 }
 
-/// Counts items, each given as its grouping value and, if the client or [`limit`] needs states, its state.
+/// Counts items, each given as its grouping value and, if the client asks for states, its state.
 pub(crate) fn count<'a, S: PartialEq + Display>(items: impl Iterator<Item = (Cow<'a, str>, Option<S>)>) -> Summary {
     let mut groups = HashMap::<_, (u64, Tally<S>)>::new();
     for (value, state) in items {
@@ -57,36 +54,29 @@ pub(crate) fn count<'a, S: PartialEq + Display>(items: impl Iterator<Item = (Cow
     summary
 }
 
-/// Applies the query parameter `limit`, which ranks values by their states. Only `with_states` keeps those.
-pub(crate) fn limit(mut summary: Summary, limit: Option<u32>, with_states: bool) -> Result<Summary, Problem> {
-    match limit {
+/// Applies the query parameter `limit`. It keeps the values with the most unhealthy items, and then those with the most
+/// items. `unhealthy` yields the value of each such item.
+pub(crate) fn limit<'a>(
+    mut summary: Summary,
+    limit: Option<u32>,
+    unhealthy: impl Iterator<Item = Cow<'a, str>>,
+) -> Result<Summary, Problem> {
+    let limit = match limit {
         Some(0) => return Err(Problem::invalid("limit: must be at least 1")),
-        Some(limit) => truncate(&mut summary, limit as usize),
-        None => (),
-    }
-    if !with_states {
-        summary.states.clear();
-        summary.problems.clear();
-        summary.blocked.clear();
-    }
-    Ok(summary)
-}
-
-/// Keeps only `limit` values: those with the most unhealthy items first, and then those with the most items.
-fn truncate(summary: &mut Summary, limit: usize) {
-    let unhealthy_count = |value: &String| -> u64 {
-        let by_state = summary.states.get(value).into_iter();
-        let unhealthy = by_state.flat_map(|states| UNHEALTHY_STATES.iter().filter_map(|state| states.get(*state)));
-        unhealthy.chain(summary.problems.get(value)).chain(summary.blocked.get(value)).sum()
+        Some(limit) => limit as usize,
+        None => return Ok(summary),
     };
+    let mut unhealthy_counts = HashMap::<_, u64>::new();
+    unhealthy.for_each(|value| *unhealthy_counts.entry(value).or_default() += 1);
     let mut values: Vec<_> = std::mem::take(&mut summary.counts).into_iter().collect();
-    values.sort_by_cached_key(|(value, count)| Reverse((unhealthy_count(value), *count)));
+    values.sort_by_cached_key(|(value, count)| Reverse((unhealthy_counts.get(value.as_str()).copied(), *count)));
     summary.omitted = values.len().saturating_sub(limit) as u64;
     summary.counts = values.into_iter().take(limit).collect();
     summary.states.retain(|value, _| summary.counts.contains_key(value));
     summary.problems.retain(|value, _| summary.counts.contains_key(value));
     summary.affected.retain(|value, _| summary.counts.contains_key(value));
     summary.blocked.retain(|value, _| summary.counts.contains_key(value));
+    Ok(summary)
 }
 
 #[cfg(test)]
@@ -97,7 +87,11 @@ mod tests {
     #[test]
     fn limit_keeps_unhealthy_values_first_then_the_largest() {
         let items = [("a", "ready"), ("b", "ready"), ("b", "stopped"), ("z", "not_connected")];
-        let summary = limit(count(items.into_iter().map(|(value, state)| (value.into(), Some(state)))), Some(2), true);
+        let summary = limit(
+            count(items.into_iter().map(|(value, state)| (value.into(), Some(state)))),
+            Some(2),
+            [Cow::from("z")].into_iter(),
+        );
         let states = json!({"b": {"ready": 1, "stopped": 1}, "z": {"not_connected": 1}});
         let expected = json!({"total": 4, "counts": {"b": 2, "z": 1}, "states": states, "omitted": 1});
         assert_eq!(json!(summary.unwrap()), expected);

@@ -59,10 +59,10 @@ fn stopping_task_blocks_replacement_and_reuse_of_the_instance_name() {
     let mut old = OldCluster::new();
     let first = old.node_id("worker-1");
     let second = old.node_id("worker-2");
-    let revision = old.replay.state.flows().instance("single").unwrap().revision;
+    let revision = old.replay.state.flows().instances().get("single").unwrap().revision;
     let mut assign = |add: &[NodeId], drop: &[NodeId]| {
         old.apply(json!({"assign": {"instance": "single", "revision": revision, "add": add, "drop": drop}}));
-        let tasks = old.replay.state.flows().tasks_of_instance("single");
+        let tasks = old.replay.state.flows().tasks().of_instance("single");
         tasks.map(|task| (task.node, task.assigned, task.revision == old.last_index)).collect::<Vec<_>>()
     };
     assert_eq!(assign(&[], &[first]), [(first, false, false)]);
@@ -71,17 +71,28 @@ fn stopping_task_blocks_replacement_and_reuse_of_the_instance_name() {
     old.apply(json!({"stop_instance": {"instance": "single"}}));
     let start = json!({"instance": "single", "app": "notes", "flow": "main", "args": {}, "on": "all", "selector": ""});
     old.apply(json!({"start_instance": start}));
-    assert_eq!(old.replay.state.flows().instance("single").unwrap().revision, revision);
+    assert_eq!(old.replay.state.flows().instances().get("single").unwrap().revision, revision);
 }
 
 #[test]
 fn a_hundred_versions_are_retained_including_those_in_use() {
     let mut old = OldCluster::new();
-    let manifest = json!(old.replay.state.flows().app("notes").unwrap().newest().unwrap().manifest);
+    let manifest = json!(old.replay.state.flows().apps().get("notes").unwrap().newest().unwrap().manifest);
     for number in 2..=102 {
         old.apply(json!({"install_app": {"manifest": manifest, "digest": format!("{number:064x}"), "size": 1}}));
     }
-    assert!(old.replay.state.flows().app("notes").unwrap().versions.keys().copied().eq([1].into_iter().chain(4..=102)));
+    assert!(
+        old.replay
+            .state
+            .flows()
+            .apps()
+            .get("notes")
+            .unwrap()
+            .versions
+            .keys()
+            .copied()
+            .eq([1].into_iter().chain(4..=102))
+    );
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! Checks each task: whether it works, and whether changes and secrets have reached it.
 
+use crate::blockage;
 use crate::finding::Finding;
 use crate::scan::Inputs;
-use crate::{blockage, condition};
 use longshore_api::status::ProblemKind as Kind;
 use longshore_state::{DesiredInstanceState, Instance, RolloutState, State, Task, TaskView};
 use longshore_wire::adoption::AdoptionStage;
-use longshore_wire::condition::{Outage, OutageCause};
+use longshore_wire::condition::{Condition, Outage, OutageCause, StartObstacle};
 use longshore_wire::deployment::{LOCAL_TIME_ZONE, Phase, UNKNOWN_TIME_ZONE_REASON};
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::Cause;
@@ -20,7 +20,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<String>
     for task in state.flows().tasks().iter() {
         let worker = inputs.worker_state(task.node);
         let skew_ms = skews.get(&task.node).copied().unwrap_or(0);
-        let (view, condition) = condition::of_task(state, task, worker, (inputs.now_ms, skew_ms));
+        let (view, condition) = state.flows().condition(task, worker, (inputs.now_ms, skew_ms));
         let blockage = blockage::of_task(state, task, worker, inputs.now_ms);
         states.push(if blockage.is_some() { "blocked".to_owned() } else { view.state.to_string() });
         let Some(instance) = state.flows().instances().get(&task.instance) else { continue };
@@ -36,7 +36,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<String>
         // A service that was down before a change does not count against it, but is down all the same.
         let has_unreported_service =
             !of_process.as_ref().is_some_and(Finding::is_critical) && !task.down_services().is_empty();
-        findings.extend(check_runtime(state, instance, task).filter(|_| of_process.is_none()));
+        findings.extend(check_runtime(task, &condition).filter(|_| of_process.is_none()));
         findings.extend(of_process);
         findings.extend(check_change(state, task, &view));
         findings.extend(check_duplicate(task));
@@ -90,13 +90,11 @@ fn check_stability(inputs: &Inputs, task: &Task, view: &TaskView) -> Option<Find
     is_unstable.then(|| Finding::for_task(Kind::TaskCrashing, task, "crashing every few minutes", advice()))
 }
 
-/// Checks that a task could start again.
-fn check_runtime(state: &State, instance: &Instance, task: &Task) -> Option<Finding> {
-    let missing = &state.nodes().node(task.node)?.missing_runtimes;
-    let runtime = missing.iter().find(|it| state.runtime_of(instance) == Some(*it)).filter(|_| !task.is_done())?;
+/// The other obstacles to a start are among the task's impairments.
+fn check_runtime(task: &Task, condition: &Condition) -> Option<Finding> {
+    let Some(StartObstacle::MissingRuntime(reason)) = &condition.start_obstacle else { return None };
     let advice = "Install it again; `longshore doctor` on that machine says what is missing";
-    let finding = Finding::for_task(Kind::TaskImpaired, task, "that could not start again", advice);
-    Some(finding.detail(format!("its machine lacks the runtime '{runtime}'")))
+    Some(Finding::for_task(Kind::TaskImpaired, task, "that could not start again", advice).detail(reason.clone()))
 }
 
 fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> {

@@ -212,7 +212,8 @@ mod tests {
             let archive = StoredArchive { digest: Digest([version; 32]), size: 1 };
             state.flows.install_app(ctx, &manifest(), archive, &VersionDetails::default()).unwrap();
         }
-        let versions = |state: &State| state.flows.app("greeter").unwrap().versions.keys().copied().collect::<Vec<_>>();
+        let versions =
+            |state: &State| state.flows.apps.get("greeter").unwrap().versions.keys().copied().collect::<Vec<_>>();
         assert_eq!(versions(&state), [1, 3].into_iter().chain(10..=20).collect::<Vec<_>>());
         let ctx = ApplyContext { index: 21, now_ms: 0, reply_budget: 0 };
         for digest in [21, 22] {

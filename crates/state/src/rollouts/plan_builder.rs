@@ -178,10 +178,10 @@ impl PlanBuilder {
         }
         if let Some((worker, reason)) = reason {
             let task = worker.and_then(|worker| state.flows.tasks.at(&instance.name, worker));
-            let subject = task.map(|task| format!("task {} on '{}' ", task.id, state.nodes().node_name(task.node)));
+            let prefix = task.map(|task| format!("task {} on '{}' ", task.id, state.nodes().node_name(task.node)));
             self.push(Step::SetReason(
                 subject,
-                subject.unwrap_or_default() + &reason,
+                prefix.unwrap_or_default() + &reason,
                 task.map(|task| task.id.clone()),
             ))?;
         }

@@ -33,7 +33,7 @@ pub(crate) fn manifest() -> Manifest {
 
 /// Builds the record of a running instance, without starting it in any state.
 pub(crate) fn instance(name: &str, on: Distribution) -> crate::Instance {
-    let mut instance = populated_state().flows.instance("greeter").unwrap().clone();
+    let mut instance = populated_state().flows.instances.get("greeter").unwrap().clone();
     instance.name = name.to_owned();
     instance.on = on;
     instance
@@ -89,7 +89,7 @@ pub(crate) fn populated_state() -> State {
         ..InstanceSpec::default()
     };
     propose(&mut state, Command::StartInstance(spec));
-    let revision = state.flows.instance("greeter").unwrap().revision;
+    let revision = state.flows.instances.get("greeter").unwrap().revision;
     let moves = vec![(node(2), Move::Add), (node(3), Move::Add)];
     propose(&mut state, Command::Assign(Assignment { instance, revision, moves }));
     for number in 0..200_u32 {
@@ -117,7 +117,7 @@ fn state_round_trips_with_its_indexes() {
     assert_eq!(encode_snapshot(&restored), bytes, "rewriting must produce the same bytes");
     assert_eq!(restored.nodes().ring(), state.nodes().ring());
     assert_eq!(restored.nodes().ring().workers_of(NodeId::from_u128(1)), 2);
-    assert_eq!(restored.flows.desired_tasks_on(NodeId::from_u128(2)).count(), 1);
+    assert_eq!(restored.flows.tasks.desired_on(NodeId::from_u128(2)).count(), 1);
     assert_eq!(restored.nodes().find_node("2").unwrap().name, "w2");
     // A retry of an old request still gets its first outcome, and a new node does not get a reserved short id.
     let retry = Proposal {

@@ -33,7 +33,7 @@ fn a_failed_widening_is_rolled_back_unless_that_may_end_an_adopted_project() {
     assert_eq!(fail_to_widen(&json!({"args": {}})).tasks(), ["a@w0"]);
 
     let adopting = fail_to_widen(&json!({"args": {}, "adopt": "shop"}));
-    let rollout = adopting.state.flows().instance("a").unwrap().rollout.as_ref().unwrap();
+    let rollout = adopting.state.flows().instances().get("a").unwrap().rollout.as_ref().unwrap();
     assert!(rollout.state == RolloutState::Failed && rollout.reason.as_ref().unwrap().contains("would end task"));
     assert!(adopting.tasks().len() > 1);
 
@@ -48,7 +48,7 @@ fn a_failed_widening_is_rolled_back_unless_that_may_end_an_adopted_project() {
 
 /// Lets `w1` report that it has the latest terms, and that its hand-run project still serves.
 fn report_hand_run(state: &mut State) {
-    let task = state.flows().task_at("a", id(1)).unwrap();
+    let task = state.flows().tasks().at("a", id(1)).unwrap();
     let deployment = DeploymentStatus {
         version: task.version,
         adoption: Some(AdoptionStage::HandRun),
@@ -56,7 +56,7 @@ fn report_hand_run(state: &mut State) {
         ..DeploymentStatus::default()
     };
     let tasks = json!([{
-        "task": task.id, "revision": task.revision, "update": state.flows().task_spec(task).unwrap().update,
+        "task": task.id, "revision": task.revision, "update": state.flows().deployments().spec(task).unwrap().update,
         "state": "pending", "restarts": 0,
         "since_ms": 0, "deployment": deployment,
     }]);
@@ -77,7 +77,7 @@ fn no_rollback_ends_a_task_whose_worker_was_lost_after_its_adoption_was_released
         for command in deadlines.due_commands(state, now_ms) {
             commit(state, command).unwrap();
         }
-        state.flows().task_at("a", id(1)).unwrap().is_staged()
+        state.flows().tasks().at("a", id(1)).unwrap().is_staged()
     };
     report_hand_run(state);
     assert!((0..4).any(|round| !advance(state, round * 20_000)), "a wave releases the adoption");

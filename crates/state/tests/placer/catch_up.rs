@@ -35,7 +35,7 @@ fn has_change_failed(level: u32, reports: &[(u64, Verdict)]) -> bool {
 fn has_change_failed_with(level: u32, reports: &[(u64, Verdict)], schedule: impl Fn(u64) -> Value) -> bool {
     let mut state = after_return(level);
     for (now_ms, verdict) in reports {
-        let task = state.flows().tasks_on(id(1)).next().unwrap();
+        let task = state.flows().tasks().on(id(1)).next().unwrap();
         let status = json!({
             "task": task.id, "revision": task.revision, "restarts": 0, "since_ms": now_ms,
             "state": if verdict.is_failing() { "pending" } else { "running" },
@@ -46,7 +46,7 @@ fn has_change_failed_with(level: u32, reports: &[(u64, Verdict)], schedule: impl
         commit_at(&mut state, Command::ReportTasks { node: id(1), epoch: EPOCH, tasks, ended: vec![] }, *now_ms)
             .unwrap();
     }
-    state.flows().change_failure(state.flows().tasks_on(id(1)).next().unwrap()).is_some()
+    state.flows().verdicts().change_failure(state.flows().tasks().on(id(1)).next().unwrap()).is_some()
 }
 
 fn crashed(course: Course) -> Verdict {

@@ -59,7 +59,7 @@ fn only_explicit_command_releases_pin() {
     for release in [delete, Command::RemoveNode { node: id(1) }] {
         let mut fixture = Fixture::new("pinned");
         fixture.run(start("db", "one", "rack=1"));
-        assert!(!fixture.state.flows().tasks().next().unwrap().leased);
+        assert!(!fixture.state.flows().tasks().iter().next().unwrap().leased);
         for (worker, label) in [(0, "rack=1"), (1, "rack=9")] {
             fixture.run(Command::SetLabels { nodes: vec![id(worker)], set: label.parse().unwrap(), removed: vec![] });
         }
@@ -69,9 +69,9 @@ fn only_explicit_command_releases_pin() {
         assert_eq!(fixture.tasks(), ["db@w1"]);
         fixture.drain(1);
         fixture.reload();
-        let reason = fixture.state.unplaced(fixture.state.flows().instance("db").unwrap(), 0).unwrap().reason;
+        let reason = fixture.state.unplaced(fixture.state.flows().instances().get("db").unwrap(), 0).unwrap().reason;
         assert!(
-            reason.contains("pinned to 'w1'") && fixture.state.flows().instances_pinned_to(id(1)).contains("db"),
+            reason.contains("pinned to 'w1'") && fixture.state.flows().data().instances_pinned_to(id(1)).contains("db"),
             "{reason}"
         );
         fixture.run(release);
@@ -104,12 +104,12 @@ fn report(state: &mut State, worker: usize, task: &str, revision: u64) {
 fn pin_follows_task_adopted_after_restore() {
     let mut fixture = Fixture::new("pinned");
     fixture.run(start("db", "one", ""));
-    assert!(fixture.state.flows().instances_pinned_to(id(0)).contains("db"));
+    assert!(fixture.state.flows().data().instances_pinned_to(id(0)).contains("db"));
     restore(&mut fixture.state);
     report(&mut fixture.state, 1, "db-3", 500);
     assert!(
-        fixture.state.flows().instances_pinned_to(id(0)).is_empty()
-            && fixture.state.flows().instances_pinned_to(id(1)).contains("db")
+        fixture.state.flows().data().instances_pinned_to(id(0)).is_empty()
+            && fixture.state.flows().data().instances_pinned_to(id(1)).contains("db")
     );
     report(&mut fixture.state, 2, "db-4", 600);
     assert_eq!(fixture.tasks(), ["db@w1 data from after the restored snapshot is on 'w2'"]);
@@ -162,8 +162,8 @@ fn stopped_instance_is_pinned_where_it_ran_after_snapshot() {
     report(&mut fixture.state, 1, "db-3", 500);
     commit(&mut fixture.state, start("db", "one", "")).unwrap();
     assert!(
-        fixture.state.flows().instances_pinned_to(id(0)).is_empty()
-            && fixture.state.flows().instances_pinned_to(id(1)).contains("db")
+        fixture.state.flows().data().instances_pinned_to(id(0)).is_empty()
+            && fixture.state.flows().data().instances_pinned_to(id(1)).contains("db")
     );
 }
 
@@ -177,8 +177,8 @@ fn outdated_worker_is_skipped_or_reported_as_needing_upgrade() {
     for command in fixture.placer.plan(&fixture.state) {
         commit(&mut fixture.state, command).unwrap();
     }
-    let view = fixture.state.flows().task_view(
-        fixture.state.flows().tasks_on(id(0)).next().unwrap(),
+    let view = fixture.state.flows().task_views().of(
+        fixture.state.flows().tasks().on(id(0)).next().unwrap(),
         Some(NodeState::Ready),
         0,
     );
@@ -209,8 +209,9 @@ fn instance_that_becomes_pinned_waits_for_its_data() {
 
 #[test]
 fn data_is_deleted_after_a_week_or_a_purge_and_never_after_a_restore() {
-    let due =
-        |state: &State, now| (state.flows().removals("app", now)[0].action, state.flows().may_delete_data("app", now));
+    let due = |state: &State, now| {
+        (state.flows().removals().of_app("app", now)[0].action, state.flows().removals().may_delete_data("app", now))
+    };
     let mut fixture = Fixture::new("keep");
     fixture.run(Command::RemoveApp { app: "app".into() });
     fixture.reload();
@@ -224,5 +225,5 @@ fn data_is_deleted_after_a_week_or_a_purge_and_never_after_a_restore() {
     }
     fixture.deploy("keep");
     assert_eq!(due(&fixture.state, 0), (Purge, false), "a worker of 0.1.0 would delete the new data too");
-    assert!(fixture.state.flows().removals("app", 0)[0].redeployed);
+    assert!(fixture.state.flows().removals().of_app("app", 0)[0].redeployed);
 }

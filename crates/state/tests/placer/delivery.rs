@@ -36,7 +36,7 @@ fn running(workers: usize, level: u32) -> State {
 }
 
 fn task(state: &State, worker: usize) -> &Task {
-    state.flows().tasks_on(id(worker)).next().unwrap()
+    state.flows().tasks().on(id(worker)).next().unwrap()
 }
 
 /// Reports a running task with these fields changed, as its proxy would. Returns the events as `KIND: TEXT`.
@@ -47,7 +47,8 @@ fn report(state: &mut State, worker: usize, now_ms: u64, fields: Value) -> Vec<S
     let status: TaskStatus = serde_json::from_value(status).unwrap();
     let report = state
         .flows()
-        .trim_report(id(worker), Report { state: NodeState::Ready, tasks: vec![status], archives: vec![] });
+        .report_filter()
+        .trim(id(worker), Report { state: NodeState::Ready, tasks: vec![status], archives: vec![] });
     let Some(command) = state.report_command(id(worker), EPOCH, &report.tasks, Vec::new()) else { return Vec::new() };
     let last_event = state.last_event_id();
     let since = state.applied();
@@ -58,7 +59,7 @@ fn report(state: &mut State, worker: usize, now_ms: u64, fields: Value) -> Vec<S
 
 /// Reports that the worker no longer has its task, which had to stop.
 fn report_exit(state: &mut State, worker: usize) {
-    let ended = state.flows().ended_tasks(id(worker), &[]);
+    let ended = state.flows().tasks().ended_on(id(worker), &[]);
     commit(state, Command::ReportTasks { node: id(worker), epoch: EPOCH, tasks: Vec::new(), ended }).unwrap();
 }
 
@@ -132,7 +133,7 @@ fn losses_survive_a_stop_a_snapshot_and_the_removal_of_the_task() {
     assert_eq!(task(state, 0).losses().counts.dropped, 7);
     commit(state, Command::SetInstance { instance: "i".into(), desired: DesiredInstanceState::Stopped }).unwrap();
     report_exit(state, 0);
-    let losses = state.flows().instance("i").unwrap().losses_of_removed_tasks();
+    let losses = state.flows().instances().get("i").unwrap().losses_of_removed_tasks();
     assert_eq!((losses.counts.dropped, losses.last_dropped_ms), (7, Some(3)));
 }
 
@@ -143,8 +144,8 @@ fn disconnected_worker_shows_no_blockage_or_backlog() {
     let view = |state: &State| {
         let worker = Some(state.nodes().node_state(state.nodes().node(id(0)).unwrap()));
         (
-            state.flows().blockage(task(state, 0), worker, 0).is_some(),
-            state.flows().backlog(task(state, 0), worker, 0).lag,
+            state.flows().task_views().blockage(task(state, 0), worker, 0).is_some(),
+            state.flows().task_views().backlog(task(state, 0), worker, 0).lag,
         )
     };
     assert_eq!(view(state), (true, 5));

@@ -24,15 +24,15 @@ fn failed_job_keeps_its_record_until_its_worker_is_drained() {
     for on in ["all", "one", "partitions:2"] {
         for result in [TaskState::Failed, TaskState::Stopped] {
             let mut fixture = relabelled_job("never", on, result);
-            let task = fixture.state.flows().tasks().next().unwrap().clone();
+            let task = fixture.state.flows().tasks().iter().next().unwrap().clone();
             if on != "all" {
                 fixture.label(2, "rack=1");
             }
             fixture.label(1, "rack=1");
-            assert!(fixture.state.flows().tasks().eq([&task]), "{on}");
-            assert!(fixture.state.flows().failed_jobs_on(id(1)).eq([&task.id]));
+            assert!(fixture.state.flows().tasks().iter().eq([&task]), "{on}");
+            assert!(fixture.state.flows().ended_jobs().failed_on(id(1)).eq([&task.id]));
             fixture.drain(1);
-            assert_eq!(fixture.state.flows().tasks_on(id(1)).count(), 0);
+            assert_eq!(fixture.state.flows().tasks().on(id(1)).count(), 0);
         }
     }
     assert!(relabelled_job("on-failure", "one", TaskState::Failed).tasks().is_empty());
@@ -42,7 +42,7 @@ fn failed_job_keeps_its_record_until_its_worker_is_drained() {
 fn restarted_job_starts_only_on_a_worker_that_matches() {
     let mut fixture = relabelled_job("never", "one", TaskState::Failed);
     fixture.label(2, "rack=1");
-    let status = fixture.state.flows().tasks().next().unwrap().current_status().unwrap().clone();
+    let status = fixture.state.flows().tasks().iter().next().unwrap().current_status().unwrap().clone();
     commit(&mut fixture.state, Command::RestartTask(status.task.clone())).unwrap();
     let report = Report { state: NodeState::Ready, tasks: vec![status], archives: vec![Digest([9; 32])] };
     let steps = Reconciliation::new(&fixture.state, id(1), LEVEL, &report).unwrap().steps(|_| false);
@@ -64,7 +64,7 @@ fn job_that_ended_unnoticed_before_a_relabel_does_not_run_again() {
         fixture.install(Digest([9; 32]), &json!({"args": {}, "data": "scratch", "restart": "never"}));
         fixture.run(start("job", on, "rack=1"));
         let Fixture { state, placer, .. } = &mut fixture;
-        let mut status = state.flows().tasks().next().unwrap().current_status().unwrap().clone();
+        let mut status = state.flows().tasks().iter().next().unwrap().current_status().unwrap().clone();
         for label in ["rack=9", last_label] {
             commit(state, Command::SetLabels { nodes: vec![id(1)], set: label.parse().unwrap(), removed: vec![] })
                 .unwrap();
@@ -80,7 +80,7 @@ fn job_that_ended_unnoticed_before_a_relabel_does_not_run_again() {
         commit(state, command).unwrap();
         fixture.reported_state = result;
         fixture.settle();
-        let tasks = fixture.state.flows().tasks().map(|task| (task.assigned, task.revision, task.state()));
+        let tasks = fixture.state.flows().tasks().iter().map(|task| (task.assigned, task.revision, task.state()));
         assert_eq!(Vec::from_iter(tasks), [(true, revision, result)], "{on} {last_label}");
     }
 }
@@ -97,7 +97,7 @@ fn job_that_completed_unnoticed_stays_after_a_relabel_that_changes_its_secret() 
     }
     fixture.run(start("job", "all", "site=a"));
     let Fixture { state, placer, .. } = &mut fixture;
-    let mut status = state.flows().tasks().next().unwrap().current_status().unwrap().clone();
+    let mut status = state.flows().tasks().iter().next().unwrap().current_status().unwrap().clone();
     status.state = TaskState::Complete;
     let revision = status.revision;
     let relabel = Command::SetLabels { nodes: vec![id(1)], set: "site=b".parse().unwrap(), removed: vec![] };
@@ -107,7 +107,7 @@ fn job_that_completed_unnoticed_stays_after_a_relabel_that_changes_its_secret() 
         for command in placer.plan(state) {
             commit(state, command).unwrap();
         }
-        let task = state.flows().tasks().next().unwrap();
+        let task = state.flows().tasks().iter().next().unwrap();
         assert!(task.revision > revision);
         assert_eq!(task.assigned, is_assigned);
     }

@@ -70,11 +70,11 @@ impl Fixture {
             }
             let state = self.state.clone();
             for node in state.nodes().workers().filter(|node| !node.is_disconnected()).map(|node| node.id) {
-                let running = state.flows().tasks_on(node).filter(|task| task.assigned).map(|task| {
+                let running = state.flows().tasks().on(node).filter(|task| task.assigned).map(|task| {
                     json!({"task": task.id, "revision": task.revision, "state": self.reported_state, "restarts": 0, "since_ms": 0})
                 });
                 let tasks: Vec<TaskStatus> = serde_json::from_value(running.collect()).unwrap();
-                let ended = state.flows().ended_tasks(node, &tasks);
+                let ended = state.flows().tasks().ended_on(node, &tasks);
                 commit(&mut self.state, Command::ReportTasks { node, epoch: EPOCH, tasks, ended }).unwrap();
             }
         }
@@ -99,14 +99,14 @@ impl Fixture {
     }
 
     pub(super) fn unplaced(&self, instance: &str) -> Option<Unplaced> {
-        self.state.unplaced(self.state.flows().instance(instance).unwrap(), 0)
+        self.state.unplaced(self.state.flows().instances().get(instance).unwrap(), 0)
     }
 
     /// Lets every remaining wave of an instance's rollout succeed.
     pub(super) fn finish_rollout(&mut self, instance: &str) {
         let mut deadlines = Deadlines::default();
         for round in 0..20 {
-            let rollout = self.state.flows().instance(instance).unwrap().rollout.clone().unwrap();
+            let rollout = self.state.flows().instances().get(instance).unwrap().rollout.clone().unwrap();
             if rollout.state == RolloutState::Complete {
                 return;
             }
@@ -126,7 +126,7 @@ impl Fixture {
 
     /// Formats each task as `INSTANCE@WORKER`, followed by its data note.
     pub(super) fn tasks(&self) -> Vec<String> {
-        let lines = self.state.flows().tasks().map(|task| {
+        let lines = self.state.flows().tasks().iter().map(|task| {
             let node = &self.state.nodes().node(task.node).unwrap().name;
             let note = task.data_note.as_deref().unwrap_or("");
             format!("{}@{node} {note}", task.instance).trim().to_owned()

@@ -46,6 +46,17 @@ fn reboot_waits_for_a_catch_up_that_was_released_before_the_next_rollout() {
 
 #[test]
 fn a_broken_task_stays_broken_while_its_worker_restarts_for_new_settings() {
+    // Unlike an offline task, one that is not ready also holds up a rollout.
+    assert_eq!(wait_during_new_settings("failed"), WaitReason::NotReady);
+}
+
+#[test]
+fn a_working_task_counts_as_offline_while_its_worker_restarts_for_new_settings() {
+    assert_eq!(wait_during_new_settings("running"), WaitReason::NotConnected);
+}
+
+/// Returns what a reboot waits for while the site's other worker, whose task is in this state, takes new settings.
+fn wait_during_new_settings(task_state: &str) -> WaitReason {
     let mut fixture = Fixture::new("keep");
     fixture.install(
         Digest([2; 32]),
@@ -55,9 +66,10 @@ fn a_broken_task_stays_broken_while_its_worker_restarts_for_new_settings() {
     fixture.label(2, "site=ulm");
     fixture.run(start("a", "all", ""));
     let state = &mut fixture.state;
-    let task = state.flows().task_at("a", id(1)).unwrap();
-    let failed = json!([{"task": task.id, "revision": task.revision, "state": "failed", "restarts": 0, "since_ms": 0}]);
-    let tasks = serde_json::from_value(failed).unwrap();
+    let task = state.flows().tasks().at("a", id(1)).unwrap();
+    let report =
+        json!([{"task": task.id, "revision": task.revision, "state": task_state, "restarts": 0, "since_ms": 0}]);
+    let tasks = serde_json::from_value(report).unwrap();
     commit(state, Command::ReportTasks { node: id(1), epoch: EPOCH, tasks, ended: Default::default() }).unwrap();
 
     let action = json!({"configure": {"set": {"log.level": "debug"}, "unset": []}});
@@ -70,7 +82,6 @@ fn a_broken_task_stays_broken_while_its_worker_restarts_for_new_settings() {
     commit(state, Command::Queue(start)).unwrap();
     commit(state, connected(1, NodeState::NotConnected)).unwrap();
 
-    // Unlike an offline task, one that is not ready also holds up a rollout.
     let reboot = Action::Reboot { options: Default::default(), deadline_ms: 60_000, force: false };
-    assert_eq!(RebootGate::new(state, 0).wait(id(2), &reboot).unwrap().reason, WaitReason::NotReady);
+    RebootGate::new(state, 0).wait(id(2), &reboot).unwrap().reason
 }

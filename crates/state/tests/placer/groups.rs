@@ -49,7 +49,7 @@ fn update(on: &str, per: &str, selector: &str) -> Command {
 #[test]
 fn sites_get_a_task_when_they_appear_and_lose_it_when_they_vanish() {
     let mut fixture = one_per_site("scratch");
-    assert_eq!(fixture.state.flows().instance("db").unwrap().when_lost, WhenLost::Wait);
+    assert_eq!(fixture.state.flows().instances().get("db").unwrap().when_lost, WhenLost::Wait);
     fixture.run(connected(1, NodeState::NotConnected));
     fixture.label(1, "site=c");
     assert_pending(&fixture, &[("c", NotConnected)]);
@@ -89,7 +89,7 @@ fn relabelled_pinned_worker_leaves_its_site_pending_and_serves_no_other() {
     let mut fixture = one_per_site("pinned");
     let relabel = Command::SetLabels { nodes: vec![id(0)], set: "site=c".parse().unwrap(), removed: vec![] };
     let (after, plans) = fixture.state.plan_change(&relabel, 0).unwrap();
-    assert_eq!((after.flows().desired_tasks_on(id(0)).count(), &plans[0].end), (0, &vec![id(0)]));
+    assert_eq!((after.flows().tasks().desired_on(id(0)).count(), &plans[0].end), (0, &vec![id(0)]));
     fixture.run(relabel);
     fixture.stop("db");
     fixture.reload();
@@ -97,7 +97,7 @@ fn relabelled_pinned_worker_leaves_its_site_pending_and_serves_no_other() {
     assert_eq!(fixture.tasks(), ["db@w2"]);
     assert_pending(&fixture, &[("a", PinnedData), ("c", NoWorker)]);
     for worker in [0, 1] {
-        let revision = fixture.state.flows().instance("db").unwrap().revision;
+        let revision = fixture.state.flows().instances().get("db").unwrap().revision;
         let stale = Assignment { instance: "db".into(), revision, moves: vec![(id(worker), Move::Add)] };
         assert_eq!(commit(&mut fixture.state, Command::Assign(stale)).unwrap_err().code, Code::Conflict);
     }
@@ -122,7 +122,8 @@ fn task_of_a_relabelled_offline_worker_counts_until_it_has_exited() {
     assert_eq!(tasks[0], "db@w0 this worker also has data of site=a; see `longshore data list`");
     assert_eq!(tasks[1], "db@w1 started empty; earlier data is on 'w0'");
     fixture.reload();
-    let specs = fixture.state.flows().tasks().map(|task| fixture.state.flows().task_spec(task).unwrap());
+    let specs =
+        fixture.state.flows().tasks().iter().map(|task| fixture.state.flows().deployments().spec(task).unwrap());
     assert_eq!(Vec::from_iter(specs.map(|spec| spec.data.previous_group.to_string())), ["site=a", "", ""]);
 }
 
@@ -131,16 +132,16 @@ fn new_labels_and_new_tasks_wait_until_the_task_of_the_old_site_is_stopping() {
     let mut fixture = one_per_site("keep");
     fixture.run(start("web", "all", "site=c"));
     let Fixture { state, placer, .. } = &mut fixture;
-    let status = state.flows().tasks_on(id(0)).next().unwrap().current_status().unwrap().clone();
+    let status = state.flows().tasks().on(id(0)).next().unwrap().current_status().unwrap().clone();
     let mut report = Report { state: NodeState::Ready, tasks: vec![status], archives: vec![] };
-    assert!(!state.flows().must_withhold_labels(id(0), &report.tasks));
+    assert!(!state.flows().grouping().must_withhold_labels(id(0), &report.tasks));
     commit(state, Command::SetLabels { nodes: vec![id(0)], set: "site=c".parse().unwrap(), removed: vec![] }).unwrap();
     for command in placer.plan(state) {
         commit(state, command).unwrap();
     }
     for (reported, is_withheld) in [(TaskState::Running, true), (TaskState::Stopping, false)] {
         report.tasks[0].state = reported;
-        assert_eq!(state.flows().must_withhold_labels(id(0), &report.tasks), is_withheld);
+        assert_eq!(state.flows().grouping().must_withhold_labels(id(0), &report.tasks), is_withheld);
         let steps = Reconciliation::new(state, id(0), LEVEL, &report).unwrap().steps(|_| false);
         assert!(steps.iter().any(|step| matches!(step, Step::Stop(..))));
         assert_eq!(steps.iter().any(|step| matches!(step, Step::Deploy(_))), !is_withheld);
@@ -151,7 +152,7 @@ fn new_labels_and_new_tasks_wait_until_the_task_of_the_old_site_is_stopping() {
 fn updates_and_rollbacks_regroup_without_restarting_the_tasks_that_stay() {
     let mut fixture = sites("pinned");
     fixture.run(start("db", "one", ""));
-    let revision = |fixture: &Fixture| fixture.state.flows().tasks().next().unwrap().revision;
+    let revision = |fixture: &Fixture| fixture.state.flows().tasks().iter().next().unwrap().revision;
     let first = revision(&fixture);
     assert_eq!(fixture.state.plan_change(&update("1", "site", ""), 0).unwrap().1[0].start, [id(2)]);
     let rollback = Command::Upgrade {
@@ -205,7 +206,7 @@ fn completed_job_counts_only_for_its_site_after_its_worker_is_removed() {
 fn scheduled_run_is_granted_once_for_each_site() {
     let mut fixture = one_per_site("scratch");
     let claim = |fixture: &mut Fixture, worker| {
-        let task = fixture.state.flows().tasks_on(id(worker)).next().unwrap();
+        let task = fixture.state.flows().tasks().on(id(worker)).next().unwrap();
         let claim = TickClaim { task: task.id.clone(), revision: task.revision, tick_ms: 1000, token: 1 };
         commit(&mut fixture.state, Command::ClaimTick { node: id(worker), claim }).is_ok()
     };
@@ -218,7 +219,7 @@ fn scheduled_run_is_granted_once_for_each_site() {
 fn later_tick_of_one_site_does_not_outdate_that_of_another() {
     let mut fixture = one_per_site("scratch");
     let mut claim = |worker, tick_ms, token| {
-        let task = fixture.state.flows().tasks_on(id(worker)).next().unwrap();
+        let task = fixture.state.flows().tasks().on(id(worker)).next().unwrap();
         let claim = TickClaim { task: task.id.clone(), revision: task.revision, tick_ms, token };
         commit(&mut fixture.state, Command::ClaimTick { node: id(worker), claim }).is_ok()
     };
@@ -232,7 +233,7 @@ fn after_a_restore_only_unreported_sites_wait() {
     fixture.run(connected(2, NodeState::NotConnected));
     super::data::restore(&mut fixture.state);
     let epoch = fixture.state.nodes().owner_of(id(0)).unwrap().1;
-    let tasks = fixture.state.flows().tasks_on(id(0)).map(|task| task.current_status().unwrap().clone()).collect();
+    let tasks = fixture.state.flows().tasks().on(id(0)).map(|task| task.current_status().unwrap().clone()).collect();
     commit(&mut fixture.state, Command::ReportTasks { node: id(0), epoch, tasks, ended: vec![] }).unwrap();
     let relabel = Command::SetLabels { nodes: vec![id(1)], set: "site=c".parse().unwrap(), removed: vec![] };
     commit(&mut fixture.state, relabel).unwrap();
@@ -292,12 +293,12 @@ proptest! {
             fixture.settle();
             let state = &fixture.state;
             prop_assert_eq!(Placer::default().plan(state), []);
-            prop_assert!(state.nodes().workers().all(|node| state.flows().tasks_on(node.id).count() <= 2));
+            prop_assert!(state.nodes().workers().all(|node| state.flows().tasks().on(node.id).count() <= 2));
             let mut served = BTreeSet::new();
-            for task in state.flows().tasks().filter(|task| task.assigned) {
+            for task in state.flows().tasks().iter().filter(|task| task.assigned) {
                 prop_assert!(served.insert((&task.instance, state.nodes().node(task.node).unwrap().group("site").unwrap())));
             }
-            for group in state.flows().instances().filter_map(|it| state.unplaced(it, 0)).flat_map(|it| it.groups) {
+            for group in state.flows().instances().iter().filter_map(|it| state.unplaced(it, 0)).flat_map(|it| it.groups) {
                 prop_assert_ne!(group.cause, UnplacedCause::Placing);
             }
         }

@@ -93,10 +93,10 @@ fn turning_strict_mode_on_adopts_configured_labels_and_changes_no_task() {
     fixture.run(connected(SHOP, NodeState::Ready));
     fixture.run(start("keyed", "all", "core;group=a"));
     fixture.run(start("racked", "all", "rack=1"));
-    let before = Vec::from_iter(fixture.state.flows().tasks().cloned());
+    let before = Vec::from_iter(fixture.state.flows().tasks().iter().cloned());
     assert_eq!(before.len(), 2);
     fixture.run(STRICT);
-    assert_eq!(Vec::from_iter(fixture.state.flows().tasks().cloned()), before);
+    assert_eq!(Vec::from_iter(fixture.state.flows().tasks().iter().cloned()), before);
     assert_eq!(fixture.worker(SHOP).set_labels.to_string(), "core;group=a, kind=shop");
 
     fixture.run(Command::SetLabels { nodes: vec![id(1)], set: "".parse().unwrap(), removed: vec!["rack".into()] });
@@ -232,7 +232,7 @@ fn exposed_secrets_include_those_of_stopped_flows_and_no_other_site() {
     fixture.run(connected(SHOP, NodeState::Ready));
     fixture.run(start("till", "all", "kind=shop"));
     let exposed = |fixture: &Fixture, worker| {
-        let secrets = fixture.state.flows().exposed_secrets(fixture.worker(worker)).into_iter();
+        let secrets = fixture.state.flows().resolver().exposed_secrets(fixture.worker(worker)).into_iter();
         Vec::from_iter(secrets.map(|it| format!("{} [{}] {}", it.secret.name, it.secret.selector, it.is_in_use)))
     };
     assert_eq!(exposed(&fixture, SHOP), ["db [] true", "pin [site=ulm] true"]);
@@ -253,7 +253,7 @@ fn app_wide_secrets_are_claimable_unless_the_cluster_decides_who_matches() {
     }
     let claimable = |fixture: &Fixture| {
         let flows = fixture.state.flows();
-        selectors.map(|(name, _)| flows.claimable_secrets(flows.instance(name).unwrap()).join(" "))
+        selectors.map(|(name, _)| flows.resolver().claimable_secrets(flows.instances().get(name).unwrap()).join(" "))
     };
     assert_eq!(claimable(&fixture), ["app/db", "app/db", "app/db", ""]);
     fixture.run(STRICT);

@@ -17,7 +17,7 @@ fn granted_tick_without_a_result_is_lost_with_its_worker() {
         let mut fixture = Fixture::new("keep");
         fixture.install(Digest([9; 32]), &json!({"args": {}, "schedule": {"cron": "* * * * *", "time_zone": "UTC"}}));
         fixture.run(start("job", "one", ""));
-        let task = fixture.state.flows().tasks().next().unwrap().clone();
+        let task = fixture.state.flows().tasks().iter().next().unwrap().clone();
         let (node, revision) = (task.node, task.revision);
         let claim = TickClaim { task: task.id.clone(), revision, tick_ms: 1000, token: 1 };
         let schedule = json!({"runs": 0, "failures": 0, "results": results, "run_request": 0});

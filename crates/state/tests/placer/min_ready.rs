@@ -34,11 +34,11 @@ fn fixture() -> Fixture {
 }
 
 fn task(fixture: &Fixture) -> Task {
-    fixture.state.flows().tasks().next().unwrap().clone()
+    fixture.state.flows().tasks().iter().next().unwrap().clone()
 }
 
 fn sent_min_ready_ms(fixture: &Fixture) -> Option<u64> {
-    fixture.state.flows().task_deployment(&task(fixture)).unwrap().min_ready_ms
+    fixture.state.flows().deployments().of(&task(fixture)).unwrap().min_ready_ms
 }
 
 #[test]
@@ -61,9 +61,9 @@ fn change_of_min_ready_is_sent_without_a_new_revision() {
     assert_eq!((sent_min_ready_ms(&fixture), task(&fixture).revision), (Some(0), revision));
 
     commit(&mut fixture.state, upgrade(Some(600_000))).unwrap();
-    let before = fixture.state.flows().task_deployment(&task(&fixture)).unwrap();
+    let before = fixture.state.flows().deployments().of(&task(&fixture)).unwrap();
     commit(&mut fixture.state, upgrade(Some(500))).unwrap();
-    let after = fixture.state.flows().task_deployment(&task(&fixture)).unwrap();
+    let after = fixture.state.flows().deployments().of(&task(&fixture)).unwrap();
     assert_eq!((after.min_ready_ms, after.spec.revision), (Some(500), before.spec.revision));
     assert!(after.spec.update > before.spec.update);
 }

@@ -114,7 +114,7 @@ fn new_machine_inherits_labels_and_pins_and_nothing_starts_before_it_is_ready() 
         assert_eq!((new.id, new.desired_state), (id(9), DesiredNodeState::Standby));
         assert_eq!(["site", "model", "floor"].map(|name| new.label(name).unwrap().unwrap()), ["ulm", "2", "2"]);
         assert!(fixture.tasks().is_empty(), "{policy}: {:?}", fixture.tasks());
-        let reason = fixture.state.unplaced(fixture.state.flows().instance("db").unwrap(), 0).unwrap().reason;
+        let reason = fixture.state.unplaced(fixture.state.flows().instances().get("db").unwrap(), 0).unwrap().reason;
         assert!(reason.contains("longshore node ready w1"), "{reason}");
 
         fixture.set_state(9, DesiredNodeState::Ready);
@@ -132,7 +132,7 @@ fn pin_of_a_stopped_instance_moves_and_only_the_site_sees_the_event() {
     fixture.join_spare(9, 1);
     fixture.connect_spare(9);
     fixture.run(start("db", "one", ""));
-    assert!(fixture.tasks().is_empty() && fixture.state.flows().instances_pinned_to(id(9)).contains("db"));
+    assert!(fixture.tasks().is_empty() && fixture.state.flows().data().instances_pinned_to(id(9)).contains("db"));
     for (site, expected) in [("site=ulm", 1), ("site=bonn", 0)] {
         let selector = Selector::parse_trusted(site).unwrap();
         let visible =
@@ -186,7 +186,7 @@ fn second_spare_supersedes_one_that_never_connected() {
     fixture.join_spare(9, 1);
     assert!(!fixture.state.auth().credential(&spare(8)).unwrap().accepts(1));
     fixture.connect_spare(9);
-    assert!(fixture.state.flows().instances_pinned_to(id(9)).contains("db"));
+    assert!(fixture.state.flows().data().instances_pinned_to(id(9)).contains("db"));
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn admission_to_an_earlier_state_repeats_two_replacements() {
         fixture.connect_spare(9);
         let new = fixture.state.nodes().find_node("w1").unwrap();
         assert_eq!((new.id, new.desired_state, new.set_labels.to_string()), (id(9), desired, "site=ulm".into()));
-        assert!(fixture.state.flows().instances_pinned_to(id(9)).contains("db"));
+        assert!(fixture.state.flows().data().instances_pinned_to(id(9)).contains("db"));
         assert_eq!([register(1), register_spare(8)].map(|old| fixture.rejection(old)), [Code::Forbidden; 2]);
     }
 }

@@ -46,7 +46,7 @@ fn instances_of_one_plan_share_the_room_and_the_rest_waits_for_it() {
     assert_eq!(fixture.tasks(), ["a@w0", "b@w1", "c@w0"]);
     assert_lacks_room(&fixture, "d", "reserves 400 MiB of memory, but 'w0' has 200 of 1000 MiB unreserved");
     let Command::StartInstance(spec) = start("e", "all", "") else { unreachable!() };
-    assert_eq!(fixture.state.dry_run_start(&spec, 0).unwrap().flows().tasks_of_instance("e").count(), 0);
+    assert_eq!(fixture.state.dry_run_start(&spec, 0).unwrap().flows().tasks().of_instance("e").count(), 0);
     fixture.stop("b");
     assert_eq!(fixture.tasks(), ["a@w0", "c@w0", "d@w1"]);
 }
@@ -78,7 +78,7 @@ fn completed_job_frees_its_room_and_needs_it_to_run_again() {
     commit(&mut fixture.state, start("b", "one", "name=w1")).unwrap();
     let assignment = fixture.placer.plan(&fixture.state).remove(0);
     commit(&mut fixture.state, assignment).unwrap();
-    let job = fixture.state.flows().tasks().next().unwrap().id.clone();
+    let job = fixture.state.flows().tasks().iter().next().unwrap().id.clone();
     assert_eq!(commit(&mut fixture.state, Command::RestartTask(job)).unwrap_err().code, Code::Conflict);
 }
 

@@ -64,8 +64,11 @@ fn worker_that_stays_on_an_old_version_loses_its_rights() {
     fixture.install(Digest([8; 32]), &flow);
     let rights = |fixture: &Fixture| {
         let flows = fixture.state.flows();
-        let task = flows.tasks_on(id(0)).next().unwrap();
-        (TopicRight::ALL.map(|right| flows.check_topic_right(task, "sales", right).is_ok()), flows.key_scope(task))
+        let task = flows.tasks().on(id(0)).next().unwrap();
+        (
+            TopicRight::ALL.map(|right| flows.rights().check_topic_right(task, "sales", right).is_ok()),
+            flows.rights().key_scope(task),
+        )
     };
     let (to, options) = (UpgradeTarget::Newest, UpgradeOptions::default());
     fixture.run(Command::Upgrade { instance: "till".into(), to, options, overrides: Default::default() });

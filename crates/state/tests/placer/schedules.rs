@@ -61,7 +61,7 @@ impl Simulation {
         let worker = random % WORKER_COUNT;
         let (name, on) = FLOWS[random % 3];
         let instance = name.to_owned();
-        let task = self.state.flows().tasks().nth(random % 8).map(|task| task.id.clone());
+        let task = self.state.flows().tasks().iter().nth(random % 8).map(|task| task.id.clone());
         match action {
             0 => self.partitioned[worker] ^= true,
             1 => {
@@ -185,8 +185,12 @@ impl Simulation {
     fn reconcile_worker(&mut self, worker: usize, random: usize) {
         let is_slow = random % 2 == 1;
         let mut old = std::mem::take(&mut self.workers[worker]);
-        for spec in
-            self.state.flows().desired_tasks_on(id(worker)).filter_map(|task| self.state.flows().task_spec(task))
+        for spec in self
+            .state
+            .flows()
+            .tasks()
+            .desired_on(id(worker))
+            .filter_map(|task| self.state.flows().deployments().spec(task))
         {
             let before = old.extract_if(.., |process| process.status.task == spec.task).next();
             let before = before.filter(|process| process.status.revision == spec.revision);
@@ -228,14 +232,14 @@ impl Simulation {
     fn report(&mut self, worker: usize, random: usize) {
         let node = id(worker);
         let tasks = self.statuses(worker);
-        let ended = self.state.flows().ended_tasks(node, &tasks);
+        let ended = self.state.flows().tasks().ended_on(node, &tasks);
         let Some(changes) = self.state.report_command(node, EPOCH, &tasks, ended.clone()) else { return };
         let mut by_changes = self.state.clone();
         let mut by_all = self.state.clone();
         let _ = commit(&mut by_changes, changes.clone());
         let _ = commit(&mut by_all, Command::ReportTasks { node, epoch: EPOCH, tasks, ended });
         assert!(
-            by_changes.flows().tasks().eq(by_all.flows().tasks()),
+            by_changes.flows().tasks().iter().eq(by_all.flows().tasks().iter()),
             "a delta report must have the same effect as a full one"
         );
         self.propose(changes, random);
@@ -243,7 +247,7 @@ impl Simulation {
 
     /// Extends the lease of each of the worker's processes that the cluster grants one.
     fn renew_leases(&mut self, worker: usize) {
-        let grants = self.state.flows().lease_grants(id(worker), &self.statuses(worker));
+        let grants = self.state.flows().leases().grants(id(worker), &self.statuses(worker));
         for process in &mut self.workers[worker] {
             let own = (&process.status.task, process.status.revision);
             if let Some((.., length)) = grants.iter().find(|(task, revision, _)| (task, *revision) == own) {
@@ -273,7 +277,7 @@ impl Simulation {
         for (name, _) in FLOWS {
             self.commit(Command::SetInstance { instance: name.to_owned(), desired: DesiredInstanceState::Running });
         }
-        for task in self.state.clone().flows().tasks().filter(|task| task.is_done()) {
+        for task in self.state.clone().flows().tasks().iter().filter(|task| task.is_done()) {
             self.commit(Command::RestartTask(task.id.clone()));
         }
         self.run_leader(0);
@@ -350,7 +354,7 @@ proptest! {
                 sim.update(name, "rack=3 || rack=4", 0);
             }
         }
-        for instance in sim.state.flows().instances() {
+        for instance in sim.state.flows().instances().iter() {
             prop_assert!(instance.rollout.as_ref().is_none_or(|last| last.state == RolloutState::Complete), "{instance:?}");
         }
         prop_assert!(sim.workers[..3].iter().all(Vec::is_empty), "a task is left outside the selector");

@@ -46,7 +46,7 @@ fn chain() -> Fixture {
 }
 
 fn write(fixture: &mut Fixture, (instance, worker): (&str, usize), write: Command) -> Outcome {
-    let task = fixture.state.flows().tasks_on(id(worker)).find(|task| task.instance == instance).unwrap();
+    let task = fixture.state.flows().tasks().on(id(worker)).find(|task| task.instance == instance).unwrap();
     let writer = Writer { task: task.id.clone(), app: task.app.clone(), node: task.node };
     commit(&mut fixture.state, Command::ByTask { writer, write: Box::new(write) })
 }

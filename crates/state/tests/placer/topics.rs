@@ -54,10 +54,14 @@ fn outdated_worker_does_not_run_flow_with_topics() {
     run(&mut state, Command::Topic(TopicCommand::Create { topic: "a".into(), partitions: Some(6), keep: None }));
     let spec = InstanceSpec { instance: "i".into(), app: "app".into(), flow: "main".into(), ..InstanceSpec::default() };
     run(&mut state, Command::StartInstance(spec.with_on("partitions:a").unwrap()));
-    assert_eq!(Vec::from_iter(state.flows().tasks().map(|task| (task.node, task.partitions.len()))), [(id(0), 6)]);
+    assert_eq!(
+        Vec::from_iter(state.flows().tasks().iter().map(|task| (task.node, task.partitions.len()))),
+        [(id(0), 6)]
+    );
 
     run(&mut state, start("everywhere", "all", ""));
-    let view = state.flows().task_view(state.flows().tasks_on(id(1)).next().unwrap(), Some(NodeState::Ready), 0);
+    let view =
+        state.flows().task_views().of(state.flows().tasks().on(id(1)).next().unwrap(), Some(NodeState::Ready), 0);
     assert!(view.reason.unwrap().starts_with("upgrade this worker"));
 }
 
@@ -65,11 +69,15 @@ fn outdated_worker_does_not_run_flow_with_topics() {
 fn replaced_process_retains_topic_access_until_it_exits() {
     let allowed = |state: &State| {
         ["a", "b", "side"].map(|topic| {
-            state.flows().check_topic_right(state.flows().tasks().next().unwrap(), topic, TopicRight::Read).is_ok()
+            state
+                .flows()
+                .rights()
+                .check_topic_right(state.flows().tasks().iter().next().unwrap(), topic, TopicRight::Read)
+                .is_ok()
         })
     };
     let report = |state: &mut State| {
-        let task = state.flows().tasks().next().unwrap();
+        let task = state.flows().tasks().iter().next().unwrap();
         let tasks =
             json!([{"task": task.id, "revision": task.revision, "state": "running", "restarts": 0, "since_ms": 0}]);
         let tasks = serde_json::from_value(tasks).unwrap();

@@ -7,10 +7,10 @@ impl Runner {
     /// drained workers leave without a replacement.
     pub(super) fn show_coverage(&mut self) {
         let state = self.state.clone();
-        let versions = state.flows().apps().flat_map(|app| app.versions.values());
+        let versions = state.flows().apps().iter().flat_map(|app| app.versions.values());
         let suspect: Vec<_> = versions.filter_map(|version| Some((version.version, version.warning?))).collect();
         self.print(&format!("suspect versions: {suspect:?}"));
-        for instance in state.flows().instances() {
+        for instance in state.flows().instances().iter() {
             for (reason, nodes) in state.skipped_workers(instance) {
                 let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
                 self.print(&format!("{} skips {}: {reason:?}", instance.name, names.join(" ")));

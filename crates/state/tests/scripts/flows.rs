@@ -141,7 +141,7 @@ impl Runner {
     /// Parses `assign INSTANCE add=W,… [revision=N]` into the command that adds a task of the instance on each listed
     /// worker.
     fn assign(&mut self, instance: String, line: &Line) -> Command {
-        let current_revision = self.state.flows().instance(&instance).map_or(0, |instance| instance.revision);
+        let current_revision = self.state.flows().instances().get(&instance).map_or(0, |instance| instance.revision);
         let moves = self.nodes(&line.list("add")).into_iter().map(|node| (node, Move::Add)).collect();
         Command::Assign(Assignment { instance, revision: line.number("revision", current_revision), moves })
     }
@@ -153,8 +153,11 @@ impl Runner {
         let task = TaskId(parts[0].to_owned());
         let record = self.state.flows().task(&task);
         let (state, revision) = parts[1].split_once('@').unwrap_or((parts[1], ""));
-        let spec =
-            if parts.contains(&"old") { None } else { record.and_then(|task| self.state.flows().task_spec(task)) };
+        let spec = if parts.contains(&"old") {
+            None
+        } else {
+            record.and_then(|task| self.state.flows().deployments().spec(task))
+        };
         TaskStatus {
             task,
             revision: revision.parse().unwrap_or(record.map_or(0, |task| task.revision)),
@@ -167,7 +170,7 @@ impl Runner {
             health: None,
             schedule: None,
             delivery: None,
-            deployment: record.and_then(|task| deployment_status(&self.state.flows().task_deployment(task)?, &parts)),
+            deployment: record.and_then(|task| deployment_status(&self.state.flows().deployments().of(task)?, &parts)),
             partitions: parts.iter().filter_map(|part| part.parse().ok()).collect(),
         }
     }
@@ -230,7 +233,8 @@ impl Runner {
         let grants = self
             .state
             .flows()
-            .lease_grants(worker, &reported)
+            .leases()
+            .grants(worker, &reported)
             .into_iter()
             .map(|(task, revision, _)| format!("{task}@{revision}"));
         self.print(&format!("lease [{}]", grants.collect::<Vec<_>>().join(" ")));
@@ -239,15 +243,15 @@ impl Runner {
     /// `specs INSTANCE`: prints the rollout, and each task's specification and arguments.
     pub(super) fn show_specs(&mut self, name: &str) {
         let state = self.state.clone();
-        let instance = state.flows().instance(name).unwrap();
+        let instance = state.flows().instances().get(name).unwrap();
         if let Some(rollout) = &instance.rollout {
             let reason = rollout.undoes.as_deref().unwrap_or(rollout).reason.as_deref().unwrap_or("-");
             let from = instance.spec();
             let to = rollout.spec();
             self.print(&format!("{from} to {to}: {:?} in wave {}: {reason}", rollout.state, rollout.wave));
         }
-        for task in state.flows().tasks_of_instance(name) {
-            let args = state.flows().task_spec(task).map(|spec| serde_json::to_string(&spec.args).unwrap());
+        for task in state.flows().tasks().of_instance(name) {
+            let args = state.flows().deployments().spec(task).map(|spec| serde_json::to_string(&spec.args).unwrap());
             let args = args.as_deref().unwrap_or("must end");
             self.print(&format!("{}@{} spec {} {args}", task.id, task.revision, task.spec()));
         }
@@ -256,7 +260,7 @@ impl Runner {
     /// `flow INSTANCE`: prints the rollout, why tasks are pending, and each task's state and partitions.
     pub(super) fn show_flow(&mut self, name: &str) {
         let state = self.state.clone();
-        let instance = state.flows().instance(name).unwrap();
+        let instance = state.flows().instances().get(name).unwrap();
         if let Some(rollout) = &instance.rollout {
             let reason =
                 state.flows().rollout_wait_reason(instance, rollout).or(rollout.reason.as_deref()).unwrap_or("-");
@@ -268,7 +272,7 @@ impl Runner {
         if let Some(unplaced) = state.unplaced(instance, 1000 * self.index) {
             self.print(&format!("{} pending: {}", unplaced.count, unplaced.reason));
         }
-        for task in state.flows().tasks_of_instance(name) {
+        for task in state.flows().tasks().of_instance(name) {
             let held: String = task.partitions.iter().map(|(number, fence)| format!(" {number}@{fence}")).collect();
             let staged = if task.is_staged() { " staged" } else { "" };
             self.print(&format!(

@@ -62,12 +62,12 @@ impl Runner {
     pub(super) fn show_views(&mut self, now: u64) {
         let describe = |task: &longshore_state::Task| {
             let worker = self.state.nodes().node(task.node).map(|node| self.state.nodes().node_state(node));
-            let view = self.state.flows().task_view(task, worker, now);
+            let view = self.state.flows().task_views().of(task, worker, now);
             let since = view.since_ms.map(|since| format!(" since {since}")).unwrap_or_default();
             let reason = view.reason.map(|reason| format!(": {reason}")).unwrap_or_default();
             format!("{} {}{since}{reason}", task.id, view.state)
         };
-        let lines: Vec<String> = self.state.flows().tasks().map(describe).collect();
+        let lines: Vec<String> = self.state.flows().tasks().iter().map(describe).collect();
         for line in &lines {
             self.print(line);
         }

@@ -335,7 +335,7 @@ impl Runner {
         let node = self.id(worker);
         let tasks: Vec<TaskStatus> = line.words[2..].iter().map(|word| self.status(word)).collect();
         let is_stale = line.option("ended") == "none";
-        let ended = if is_stale { Vec::new() } else { self.state.flows().ended_tasks(node, &tasks) };
+        let ended = if is_stale { Vec::new() } else { self.state.flows().tasks().ended_on(node, &tasks) };
         Command::ReportTasks { node, epoch: self.epoch(line, node), tasks, ended }
     }
 

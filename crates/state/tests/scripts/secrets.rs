@@ -23,8 +23,12 @@ impl Runner {
         };
         let stored: Vec<String> = self.state.flows().secrets().versions().map(text).collect();
         let mut lines = vec![format!("stored [{}]", stored.join(" "))];
-        for (task, spec) in
-            self.state.flows().tasks().filter_map(|task| Some((task, self.state.flows().task_spec(task)?)))
+        for (task, spec) in self
+            .state
+            .flows()
+            .tasks()
+            .iter()
+            .filter_map(|task| Some((task, self.state.flows().deployments().spec(task)?)))
         {
             let sent = self.state.flows().resolver().secret_error(task).unwrap_or_else(|| {
                 let credential = &self.state.nodes().node(task.node).unwrap().credential;

@@ -85,7 +85,7 @@ impl Runner {
     }
 
     pub(super) fn show_apps(&mut self) {
-        let apps: Vec<_> = self.state.flows().apps().cloned().collect();
+        let apps: Vec<_> = self.state.flows().apps().iter().cloned().collect();
         for app in apps {
             let versions: Vec<String> = app
                 .versions
@@ -94,15 +94,15 @@ impl Runner {
                 .collect();
             self.print(&format!("{} {}", app.name, versions.join(" ")));
         }
-        let archives = self.state.flows().blobs().len();
+        let archives = self.state.flows().apps().blobs().len();
         self.print(&format!("{archives} archives"));
     }
 
     pub(super) fn show_instances(&mut self) {
-        let instances: Vec<_> = self.state.flows().instances().cloned().collect();
+        let instances: Vec<_> = self.state.flows().instances().iter().cloned().collect();
         for instance in instances {
             let Instance { name, app, version, flow, on, .. } = &instance;
-            let args = serde_json::to_string(&self.state.flows().args_of(&instance)).unwrap();
+            let args = serde_json::to_string(&self.state.flows().apps().args_of(&instance)).unwrap();
             self.print(&format!(
                 "{name} {app}/{flow} version {version} on {on} {} {args}",
                 instance.desired_state.name()
@@ -111,10 +111,10 @@ impl Runner {
     }
 
     pub(super) fn show_tasks(&mut self) {
-        let tasks: Vec<Task> = self.state.flows().tasks().cloned().collect();
+        let tasks: Vec<Task> = self.state.flows().tasks().iter().cloned().collect();
         for task in tasks {
             let suffix = if task.assigned { "" } else { ", must stop" };
-            let spec = self.state.flows().task_spec(&task).map(|spec| (spec.task, spec.revision));
+            let spec = self.state.flows().deployments().spec(&task).map(|spec| (spec.task, spec.revision));
             assert_eq!(spec, task.assigned.then(|| (task.id.clone(), task.revision)));
             self.print(&format!("{} on {}: {}{suffix}", task.id, self.name(task.node), task.state()));
         }

@@ -24,6 +24,7 @@ fn deployment_status_fields_are_documented() {
         secrets_change: Some(change.clone()),
         verdict: Some(longshore_wire::verdict::Verdict::Healthy),
         impairment: Some(String::new().into()),
+        start_obstacle: Some(String::new().into()),
         unlisted_secrets: [("api".to_owned(), 1)].into(),
         down_services: vec!["web".to_owned()],
         service_failure: Some(longshore_wire::deployment::ServiceFailure {

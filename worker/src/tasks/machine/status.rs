@@ -134,6 +134,7 @@ impl TaskMachine {
             verdict: Some(verdict),
             waiting: if let State::Waiting(reason) = self.state(now) { Some(reason) } else { None },
             impairment: self.impairment().map(Into::into),
+            start_obstacle: self.run.as_ref().and_then(|run| run.render_error.clone()).map(Into::into),
             down_services: self.run.as_ref().map(Run::down_services).unwrap_or_default(),
             service_failure: self.history.evidence.service_failure.clone(),
             lacks_time_zone: !self.observed.time_zone.is_known(),

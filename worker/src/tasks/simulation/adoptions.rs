@@ -109,7 +109,7 @@ fn act(operator: &mut Operator, options: UpgradeOptions) {
             let request = reboots::request(operator.world);
             assert!(operator.send(request));
         }
-        8 | 9 if !operator.world.state().flows().instance(TILL).unwrap().rolls_back_secrets() => {
+        8 | 9 if !operator.world.state().flows().instances().get(TILL).unwrap().rolls_back_secrets() => {
             let (instance, to) = (TILL.to_owned(), UpgradeTarget::Previous);
             operator.send(Command::Upgrade { instance, to, options, overrides: RolloutOverrides::default() });
             operator.allow_return_to(TILL, 0);
@@ -150,7 +150,7 @@ pub(super) fn check(world: &mut World) {
 /// Checks a site whose old project has just been stopped.
 fn check_stop(world: &World, site: usize) {
     let (host, Adoptions { batch, retries, .. }) = (&world.sites[site].host, &world.memory.adoptions);
-    if let Some(window) = &world.state().flows().instance(TILL).unwrap().window {
+    if let Some(window) = &world.state().flows().instances().get(TILL).unwrap().window {
         world.coverage.reach(Invariant::AdoptionKeepsItsWindow);
         let state = longshore_archive::window::state(window, host.unix_ms, &host.time_zone).unwrap();
         assert!(state.is_open, "a shop is adopted outside its window: site {site}");
@@ -189,7 +189,7 @@ fn lost_adoption_is_no_success(world: &World, site: usize) {
     let is_lost = world.state().nodes().node(host.node).unwrap().is_disconnected();
     if was_reported && is_lost && !world.coverage.excludes(Exclusion::LostByRestore, world.memory.had_restore) {
         world.coverage.reach(Invariant::LostAdoptionIsNoSuccess);
-        let till = world.state().flows().instance(TILL).unwrap();
+        let till = world.state().flows().instances().get(TILL).unwrap();
         let reasons = longshore_problems::convergence(&world.cluster.scan(world.now).inputs, till).reasons;
         assert!(
             reasons.iter().any(|it| it.reason.to_string() == "adoption"),

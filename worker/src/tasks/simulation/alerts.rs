@@ -65,7 +65,7 @@ pub(super) fn check(world: &mut World) {
             world.coverage.reach(Invariant::ServingSiteIsResolved);
             // With `per`, a relabelled worker may have such a problem of the site that it has left.
             let is_placed_per_site =
-                world.state().flows().instance(TILL).is_some_and(|till| till.for_placement().per.is_some());
+                world.state().flows().instances().get(TILL).is_some_and(|till| till.for_placement().per.is_some());
             let own = open_problems(world, site).filter(|(_, worker)| worker.is_none_or(|worker| worker == node));
             let stale = own.map(|(problem, _)| problem).find(|problem| {
                 !(PAST_INCIDENTS.contains(&problem.kind.as_str())
@@ -108,7 +108,8 @@ fn condition(world: &World, site: usize) -> Condition {
 /// leave a choice, that of the cluster counts.
 fn is_wanted(world: &World, site: usize) -> bool {
     let state = world.state();
-    let Some((till, node)) = state.flows().instance(TILL).zip(state.nodes().node(world.sites[site].host.node)) else {
+    let Some((till, node)) = state.flows().instances().get(TILL).zip(state.nodes().node(world.sites[site].host.node))
+    else {
         return false;
     };
     let is_everywhere = till.on == Distribution::All && till.unfinished_rollout().is_none();
@@ -120,7 +121,8 @@ fn is_wanted(world: &World, site: usize) -> bool {
             .due(node.id)
             .iter()
             .any(|entry| entry.target(node.id).unwrap().state() == TargetState::Started)
-        && (state.flows().task_at(TILL, node.id).is_some_and(|task| task.assigned) || (is_everywhere && is_selected()))
+        && (state.flows().tasks().at(TILL, node.id).is_some_and(|task| task.assigned)
+            || (is_everywhere && is_selected()))
 }
 
 /// The announced critical problems of a site's worker and its till.

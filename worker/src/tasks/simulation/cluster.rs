@@ -124,8 +124,11 @@ impl Cluster {
         let mut bytes = Vec::new();
         snapshot::write(&self.state, b"", &mut bytes).unwrap();
         let (loaded, _) = snapshot::read(&mut bytes.as_slice()).unwrap();
-        assert!(loaded.flows().instances().eq(self.state.flows().instances()), "a snapshot changed an instance");
-        assert!(loaded.flows().tasks().eq(self.state.flows().tasks()), "a snapshot changed a task");
+        assert!(
+            loaded.flows().instances().iter().eq(self.state.flows().instances().iter()),
+            "a snapshot changed an instance"
+        );
+        assert!(loaded.flows().tasks().iter().eq(self.state.flows().tasks().iter()), "a snapshot changed a task");
         assert!(loaded.open_problems().iter().eq(self.state.open_problems().iter()), "a snapshot changed a problem");
         *self = Self { caught_up_at: self.caught_up_at.max(now + NEW_LEADER_MS), ..Self::new(loaded) };
     }

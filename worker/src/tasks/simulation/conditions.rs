@@ -12,7 +12,7 @@ pub(super) fn check(world: &World) {
     let now_ms = START_UNIX_MS + world.now;
     for (site, worker) in world.sites.iter().enumerate().filter(|(_, worker)| worker.is_online()) {
         let (state, node) = (world.state(), worker.host.node);
-        let Some((task, record)) = worker.task(TILL).zip(state.flows().task_at(TILL, node)) else { continue };
+        let Some((task, record)) = worker.task(TILL).zip(state.flows().tasks().at(TILL, node)) else { continue };
         let summary = TaskSummary::new(&task.machine, task.machine.status(worker.host.now), None);
         // Releases before 0.6.0 exchange no verdict.
         let has_verdict = summary.status.deployment.as_ref().is_some_and(|reported| reported.verdict.is_some());
@@ -20,7 +20,7 @@ pub(super) fn check(world: &World) {
             continue;
         }
         let node_state = state.nodes().node(node).map(|node| state.nodes().node_state(node));
-        let (view, in_cluster) = longshore_problems::condition::of_task(state, record, node_state, (now_ms, 0));
+        let (view, in_cluster) = state.flows().condition(record, node_state, (now_ms, 0));
         let [in_cluster, on_site] = [in_cluster, summary.condition(now_ms)].map(|condition| outline(&condition));
         if view.state == summary.status.state {
             world.coverage.reach(Invariant::WorkerAndClusterAgree);

@@ -57,7 +57,7 @@ pub(super) fn check(operator: &mut Operator) {
     for instance in operator.instances.clone() {
         operator.set_instance(instance, DesiredInstanceState::Running);
     }
-    if operator.world.state().flows().instance(TILL).unwrap().adopt_after.is_some() {
+    if operator.world.state().flows().instances().get(TILL).unwrap().adopt_after.is_some() {
         operator.world.run_for(DEADLINE_MS);
         operator.send(Command::ReleaseInstance(TILL.to_owned()));
     }
@@ -91,7 +91,17 @@ pub(super) fn check(operator: &mut Operator) {
     operator.world.trace(format_args!("the operator repairs"));
     thaw(operator);
     repair_secrets(operator);
-    if operator.world.state().flows().instance(TILL).unwrap().rollout.as_ref().is_some_and(Rollout::awaits_promotion) {
+    if operator
+        .world
+        .state()
+        .flows()
+        .instances()
+        .get(TILL)
+        .unwrap()
+        .rollout
+        .as_ref()
+        .is_some_and(Rollout::awaits_promotion)
+    {
         operator.promote(TILL, true);
         settle(operator.world);
     }
@@ -122,7 +132,7 @@ fn frozen_task_keeps_its_rights(task: &Placed) {
     {
         world.coverage.reach_if(process.spec.version != instance.version, Invariant::FrozenTaskKeepsItsRights);
         let topic = world.app.contents(process.spec.version).topic();
-        let right = world.state().flows().check_topic_right(record, &topic, TopicRight::Append);
+        let right = world.state().flows().rights().check_topic_right(record, &topic, TopicRight::Append);
         assert!(right.is_ok(), "a frozen task has lost a right: {task}: {right:?}");
     }
 }
@@ -144,7 +154,7 @@ fn past_crash_halts_no_catch_up(task: &Placed) {
         task.world.coverage.reach(Invariant::PastCrashHaltsNoCatchUp);
         let is_blamed = rollout.failures == 1 && rollout.failed_task.as_ref() == Some(crashed);
         assert!(
-            !(is_blamed && task.world.state().flows().is_catch_up_halted(task.instance)),
+            !(is_blamed && task.world.state().flows().catch_ups().is_halted(task.instance)),
             "a past crash halts a catch-up: {task}"
         );
     }
@@ -152,7 +162,7 @@ fn past_crash_halts_no_catch_up(task: &Placed) {
 
 /// A server without a working process has neither the verdict `Healthy` nor, if it is known as one, `Completed`.
 fn dead_task_is_not_shown_as_fine(task: &Placed) {
-    let is_fine = match task.world.state().flows().verdict(task.record) {
+    let is_fine = match task.world.state().flows().verdicts().of(task.record) {
         Verdict::Healthy => task.instance.name != REPORT && task.world.has_all_protections(task.host.site),
         Verdict::Completed => {
             let is_told = task.actual.machine.spec().long_running && !task.world.had_legacy_rules();
@@ -175,7 +185,7 @@ fn missed_version_is_explained(task: &Placed) {
             && task.actual.process.is_some()
             && task.record.change().is_some_and(|change| change.phase == Phase::AfterRun);
         assert!(
-            task.world.state().flows().change_failure(task.record).is_some()
+            task.world.state().flows().verdicts().change_failure(task.record).is_some()
                 || is_held_back(task.world, task.record)
                 || awaits_end_of_run,
             "a missed version is not explained: {task}"
@@ -249,7 +259,7 @@ fn site_keeps_its_service(task: &Placed) {
 
     let has_labels = task.host.render(app.contents(task.actual.machine.spec().version)).is_ok();
 
-    let verdict = task.world.state().flows().verdict(task.record);
+    let verdict = task.world.state().flows().verdicts().of(task.record);
     let is_blocked =
         verdict.fault().is_some_and(|fault| task.actual.machine.is_new() || fault.cause == Cause::NewerData);
 
@@ -284,7 +294,7 @@ fn runs_newest_working_version(task: &Placed) {
 
 fn thaw(operator: &mut Operator) {
     for name in operator.instances.clone() {
-        let stored = operator.world.state().flows().instance(name).unwrap().rollout_defaults.clone();
+        let stored = operator.world.state().flows().instances().get(name).unwrap().rollout_defaults.clone();
         let update = Update {
             instance: name.to_owned(),
             rollout_defaults: Some(RolloutDefaults { freeze: None, ..stored }),
@@ -305,6 +315,7 @@ fn repair_secrets(operator: &mut Operator) {
             .state()
             .flows()
             .instances()
+            .iter()
             .filter_map(|it| it.secret_rollout.as_ref())
             .any(|last| holds_values_back(&last.rollout))
         || placed_tasks(world).any(|task| task.outdated_secrets().next().is_some());
@@ -348,7 +359,7 @@ fn upgrade_ledger(operator: &mut Operator, current: Option<u32>) -> Option<u32> 
 
 /// Upgrades an instance on all workers at once, and promotes the rollout if it awaits promotion.
 fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
-    let rollout = operator.world.state().flows().instance(instance).unwrap().rollout.as_ref();
+    let rollout = operator.world.state().flows().instances().get(instance).unwrap().rollout.as_ref();
     // A rollback may still wait for a broken neighbour. It has nothing to return to.
     let is_rolling_back =
         rollout.is_some_and(|it| it.is_rollback() && it.state == RolloutState::Running && it.to == version);
@@ -371,7 +382,7 @@ fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
     }
     let world = &*operator.world;
     let has_printer = world.sites.iter().any(|site| site.host.labels.get(PRINTER_LABEL).is_some());
-    let needs_printer = world.state().flows().instance(&instance).unwrap().selector == PRINTER_LABEL;
+    let needs_printer = world.state().flows().instances().get(&instance).unwrap().selector == PRINTER_LABEL;
     assert!(needs_printer && !has_printer, "an upgrade is refused");
     let (version, selector) = (Some(version), Some(String::new()));
     let update = Update { instance, version, selector, options, overrides, ..Update::default() };
@@ -391,8 +402,8 @@ fn newest_working_version(world: &World, host: &Host) -> u32 {
 /// The tasks that are both in the state and on their sites.
 fn placed_tasks(world: &World) -> impl Iterator<Item = Placed<'_>> {
     world.sites.iter().flat_map(move |site| {
-        world.state().flows().tasks_on(site.host.node).filter_map(move |record| {
-            let instance = world.state().flows().instance(&record.instance)?;
+        world.state().flows().tasks().on(site.host.node).filter_map(move |record| {
+            let instance = world.state().flows().instances().get(&record.instance)?;
             Some(Placed { world, instance, record, host: &site.host, actual: site.tasks.get(&record.id)? })
         })
     })

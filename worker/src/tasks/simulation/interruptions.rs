@@ -29,14 +29,14 @@ pub(super) fn check(world: &mut World) {
     for site in 0..world.sites.len() {
         let is_up = world.sites[site].is_hand_run()
             || process(world, site, TILL).is_some_and(|it| it.is_up(world.sites[site].host.now));
-        let task = world.state().flows().task_at(TILL, world.sites[site].host.node);
+        let task = world.state().flows().tasks().at(TILL, world.sites[site].host.node);
         let is_expected = is_running(world, TILL) && task.is_some_and(Task::should_run);
         let since = &mut world.memory.interruptions.down_since[site];
         *since = if is_up || !is_expected { None } else { since.or(Some(world.now)) };
     }
     world.memory.interruptions.awaited_ledger.take_if(|site| world.sites[*site].is_powered);
     if let Some(home) = world.memory.interruptions.awaited_ledger {
-        let is_released = world.state().flows().task_at(LEDGER, world.sites[home].host.node).is_none();
+        let is_released = world.state().flows().tasks().at(LEDGER, world.sites[home].host.node).is_none();
         world.coverage.reach_if(is_released, Invariant::DataWaitsForItsMachine);
         let runs = (0..world.sites.len()).any(|site| process(world, site, LEDGER).is_some());
         assert!(!runs, "a reboot has moved a task away from its data: site {home}");
@@ -74,9 +74,9 @@ pub(super) fn check_reboot(world: &mut World, site: usize) {
 
 /// Checks the tasks that a plan has let switch to another version.
 pub(super) fn check_wave(world: &World, before: &State) {
-    let Some(till) = world.state().flows().instance(TILL).filter(|_| !world.had_legacy_rules()) else { return };
+    let Some(till) = world.state().flows().instances().get(TILL).filter(|_| !world.had_legacy_rules()) else { return };
     for (site, worker) in world.sites.iter().enumerate() {
-        let task = |state: &'_ State| state.flows().task_at(TILL, worker.host.node).cloned();
+        let task = |state: &'_ State| state.flows().tasks().at(TILL, worker.host.node).cloned();
         let Some((old, new)) = task(before).zip(task(world.state())) else { continue };
         let runs_other = process(world, site, TILL)
             .is_some_and(|it| world.app.contents(it.spec.version) != world.app.contents(new.version));
@@ -112,7 +112,7 @@ fn flags_cover_only_their_plan(world: &World, till: &Instance, site: usize, task
         && world.has_all_protections(site)
     {
         world.coverage.reach(Invariant::FlagsCoverOnlyTheirPlan);
-        let deployment = world.state().flows().task_deployment(task).unwrap();
+        let deployment = world.state().flows().deployments().of(task).unwrap();
         assert!(deployment.window.is_some(), "an old `--now` switches an unfrozen site: site {site}");
     }
 }
@@ -126,7 +126,7 @@ fn is_last_working(world: &World, before: &State, site: usize, invariant: Invari
     let is_down = |other: usize| {
         let down_since = world.memory.interruptions.down_since[other];
         let has_lasted = down_since.is_some_and(|it| it + REPORT_MS < world.now);
-        let has_exited = before.flows().task_at(TILL, world.sites[other].host.node).is_some_and(Task::is_done);
+        let has_exited = before.flows().tasks().at(TILL, world.sites[other].host.node).is_some_and(Task::is_done);
         !world.coverage.excludes(Exclusion::ExitPassesAsJob, has_exited)
             && ((down_since.is_some() && is_rebooting(world, other)) || (has_lasted && world.is_in_contact(other)))
     };
@@ -155,13 +155,14 @@ pub(super) fn works(world: &World, site: usize) -> bool {
 /// The other workers that should run a till in the site of this one's till.
 pub(super) fn neighbours(world: &World, site: usize) -> impl Iterator<Item = usize> {
     let state = world.state();
-    let per = state.flows().instance(TILL).and_then(|till| till.for_placement().per.clone().or(till.per.clone()));
+    let per =
+        state.flows().instances().get(TILL).and_then(|till| till.for_placement().per.clone().or(till.per.clone()));
     let site_of = move |site: usize| {
         let node = state
             .nodes()
             .node(world.sites[site].host.node)
             .filter(|node| node.desired_state != DesiredNodeState::Drained)?;
-        state.flows().task_at(TILL, node.id).filter(|task| task.should_run())?;
+        state.flows().tasks().at(TILL, node.id).filter(|task| task.should_run())?;
         node.group(per.as_deref().unwrap_or(SITE_LABEL))
     };
     let own = site_of(site);
@@ -177,7 +178,7 @@ fn is_rebooting(world: &World, site: usize) -> bool {
 fn has_ledger_data(world: &World, site: usize) -> bool {
     let (state, worker) = (world.state(), &world.sites[site]);
     let now = worker.host.now;
-    let Some(ledger) = state.flows().instance(LEDGER) else { return false };
+    let Some(ledger) = state.flows().instances().get(LEDGER) else { return false };
     process(world, site, LEDGER).is_some_and(|it| it.is_working(now) && it.age(now) > REPORT_MS)
         && world.is_in_contact(site)
         && worker.data[LEDGER].policy == DataPolicy::Keep
@@ -188,7 +189,7 @@ fn has_ledger_data(world: &World, site: usize) -> bool {
 }
 
 fn is_running(world: &World, instance: &str) -> bool {
-    world.state().flows().instance(instance).is_some_and(|it| it.desired_state == DesiredInstanceState::Running)
+    world.state().flows().instances().get(instance).is_some_and(|it| it.desired_state == DesiredInstanceState::Running)
 }
 
 pub(super) fn process<'a>(world: &'a World, site: usize, instance: &str) -> Option<&'a Process> {

@@ -85,9 +85,9 @@ pub(super) fn erased_value_is_not_sent(message: &Message, app: &App, coverage: &
 /// One command never has all working tasks of a site restart, if there are several, unless the batch is 100 %.
 pub(super) fn wave_leaves_each_site_a_task(world: &World, before: &State) {
     let state = world.state();
-    let Some(rollout) = state.flows().instance(TILL).and_then(|till| till.rollout.as_ref()) else { return };
-    let has_changed = before.flows().instance(TILL).and_then(|till| till.rollout.as_ref()) != Some(rollout);
-    let of_secrets = state.flows().instance(TILL).and_then(|till| Some(&till.secret_rollout.as_ref()?.rollout));
+    let Some(rollout) = state.flows().instances().get(TILL).and_then(|till| till.rollout.as_ref()) else { return };
+    let has_changed = before.flows().instances().get(TILL).and_then(|till| till.rollout.as_ref()) != Some(rollout);
+    let of_secrets = state.flows().instances().get(TILL).and_then(|till| Some(&till.secret_rollout.as_ref()?.rollout));
     let is_all_at_once = of_secrets
         .into_iter()
         .filter(|it| it.state == RolloutState::Running)
@@ -96,9 +96,10 @@ pub(super) fn wave_leaves_each_site_a_task(world: &World, before: &State) {
     if world.had_legacy_rules() || !has_changed || is_all_at_once {
         return;
     }
-    let per = state.flows().instance(TILL).and_then(|till| till.for_placement().per.clone().or(till.per.clone()));
+    let per =
+        state.flows().instances().get(TILL).and_then(|till| till.for_placement().per.clone().or(till.per.clone()));
     let mut restarts = BTreeMap::<_, Vec<bool>>::new();
-    for old in before.flows().tasks_of_instance(TILL) {
+    for old in before.flows().tasks().of_instance(TILL) {
         let Some(new) = state.flows().task(&old.id) else { continue };
         let node = before.nodes().node(old.node).unwrap();
         let is_ready = old.state() == TaskState::Running && !node.is_disconnected();
@@ -124,13 +125,15 @@ pub(super) fn bad_version_stays_within_one_wave(world: &mut World, before: &Stat
     }
     let World { cluster, memory, app, sites, coverage, .. } = world;
     let (state, flows) = (&cluster.state, cluster.state.flows());
-    let Some((till, rollout)) = flows.instance(TILL).and_then(|till| Some((till, till.rollout.as_ref()?))) else {
+    let Some((till, rollout)) = flows.instances().get(TILL).and_then(|till| Some((till, till.rollout.as_ref()?)))
+    else {
         return;
     };
     memory.released.retain(|task, revision| *revision == rollout.revision && flows.task(task).is_some());
     let mut newly_released = Vec::new();
-    for old in before.flows().tasks_of_instance(TILL).filter(|old| old.current_status().is_some()) {
-        let (verdict, has_failed) = (before.flows().verdict(old), before.flows().change_failure(old).is_some());
+    for old in before.flows().tasks().of_instance(TILL).filter(|old| old.current_status().is_some()) {
+        let (verdict, has_failed) =
+            (before.flows().verdicts().of(old), before.flows().verdicts().change_failure(old).is_some());
         if (verdict.is_failing() || has_failed) && !memory.released.contains_key(&old.id) {
             memory.already_failing.insert(old.id.clone());
         }
@@ -254,7 +257,7 @@ fn connected_site_keeps_its_lease(Observation { site, instance, transition }: &O
     world.coverage.reach_if(matches!(transition, Transition::LeaseExpired), Invariant::ConnectedSiteKeepsItsLease);
     if matches!(transition, Transition::LeaseExpired)
         && world.sites[*site].is_online()
-        && !world.state().flows().is_waiting_for_old_leases()
+        && !world.state().flows().nodes().is_waiting_for_old_leases()
     {
         let connected_ms = world.now - world.proxies[*site].attached_at;
         assert!(connected_ms < LEASE_TERM_MS, "a lease has expired on a connected site: {instance} on site {site}");

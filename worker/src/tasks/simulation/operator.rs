@@ -92,25 +92,26 @@ impl<'a> Operator<'a> {
             return false;
         }
         if overrides.now && name == TILL {
-            let (freeze, sites) = (self.world.state().flows().instance(TILL).unwrap().freeze(), &self.world.sites);
+            let (freeze, sites) =
+                (self.world.state().flows().instances().get(TILL).unwrap().freeze(), &self.world.sites);
             let frozen =
                 (0..sites.len()).filter(|site| freeze.matches(before.nodes().node(sites[*site].host.node).unwrap()));
             self.world.memory.interruptions.outside_plan = frozen.collect();
         }
         self.world.memory.had_idle_rollout |=
-            !before.flows().tasks_of_instance(name).any(|task| task.assigned && task.state() == TaskState::Running);
+            !before.flows().tasks().of_instance(name).any(|task| task.assigned && task.state() == TaskState::Running);
         if let Some(oldest) = if options.auto_rollback { Some(0) } else { version } {
             self.allow_return_to(name, oldest);
         }
         if overrides.canary.as_ref().is_some_and(|canary| *canary != Canary::Off) && !self.world.had_legacy_rules() {
             let plan = before.plan_change(&command, 0).unwrap().1.remove(0);
-            let rollout = self.world.state().flows().instance(name).unwrap().rollout.as_ref();
-            let earlier = before.flows().instance(name).unwrap().rollout.as_ref().map(|last| last.revision);
+            let rollout = self.world.state().flows().instances().get(name).unwrap().rollout.as_ref();
+            let earlier = before.flows().instances().get(name).unwrap().rollout.as_ref().map(|last| last.revision);
             // A canary that already runs the target, and fails with it, starts the automatic rollback at once.
             let has_failed = |rollout: &Rollout| rollout.is_rollback() && Some(rollout.revision) != earlier;
             let has_canary = rollout.is_some_and(|rollout| rollout.canary == overrides.canary || has_failed(rollout));
             // An offline site that is unfrozen catches up later, and a catch-up has no canary.
-            let freeze = before.flows().instance(name).unwrap().freeze();
+            let freeze = before.flows().instances().get(name).unwrap().freeze();
             let mut restarted = plan.restart.iter().map(|worker| before.nodes().node(*worker).unwrap());
             let restarts = restarted.any(|node| !(node.is_disconnected() && freeze.matches(node)));
             let changes_tasks = !plan.end.is_empty() || (restarts && plan.secrets.is_empty());
@@ -135,9 +136,9 @@ impl<'a> Operator<'a> {
         if !self.send(Command::Promote { instance: instance.to_owned(), force }) || force {
             return;
         }
-        let target = before.flows().instance(instance).unwrap().rollout.as_ref().unwrap().spec();
+        let target = before.flows().instances().get(instance).unwrap().rollout.as_ref().unwrap().spec();
         let canaries: Vec<_> =
-            before.flows().tasks_of_instance(instance).filter(|task| task.spec() == target).collect();
+            before.flows().tasks().of_instance(instance).filter(|task| task.spec() == target).collect();
         let [canary] = canaries[..] else { return };
         let site = self.world.sites.iter().find(|site| site.host.node == canary.node).unwrap();
         if self.world.is_in_contact(site.host.site) && !self.world.had_legacy_rules() && instance != REPORT {
@@ -172,7 +173,7 @@ impl<'a> Operator<'a> {
         world.disconnect(site);
         world.sites[site].tasks.clear();
         let Host { node: old, level, .. } = world.sites[site].host;
-        let holds_lease = |state: &State| state.flows().tasks_on(old).any(|task| task.leased && !task.is_done());
+        let holds_lease = |state: &State| state.flows().tasks().on(old).any(|task| task.leased && !task.is_done());
         while !world.state().nodes().node(old).unwrap().is_disconnected() || holds_lease(world.state()) {
             world.run_for(DEADLINE_MS);
             world.disconnect(site);
@@ -198,7 +199,7 @@ impl<'a> Operator<'a> {
         self.world.memory.interruptions = Default::default();
         self.world.memory.released.clear();
         self.world.memory.has_lost_versions |=
-            self.snapshot.flows().app(APP).unwrap().versions.len() < self.world.versions().len();
+            self.snapshot.flows().apps().get(APP).unwrap().versions.len() < self.world.versions().len();
         self.world.cluster = Cluster::restore(self.snapshot.clone(), self.world.now);
         for instance in self.instances.clone() {
             self.allow_return_to(instance, 0);
@@ -265,7 +266,7 @@ impl<'a> Operator<'a> {
 
     /// Runs `flow rollback`. It may return to older secret values only if the cluster has said so beforehand.
     pub(super) fn roll_back(&mut self, instance: &'static str) {
-        let is_announced = self.world.state().flows().instance(instance).unwrap().rolls_back_secrets();
+        let is_announced = self.world.state().flows().instances().get(instance).unwrap().rolls_back_secrets();
         let command = Command::Upgrade {
             instance: instance.to_owned(),
             to: UpgradeTarget::Previous,

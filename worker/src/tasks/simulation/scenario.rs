@@ -155,7 +155,8 @@ fn send_command(operator: &mut Operator) {
             operator.label(site, name, value);
         }
         _ => {
-            let task = operator.world.state().flows().tasks_of_instance(instance).nth(site).map(|task| task.id.clone());
+            let task =
+                operator.world.state().flows().tasks().of_instance(instance).nth(site).map(|task| task.id.clone());
             if let Some(task) = task {
                 operator.send(Command::RestartTask(task));
             }
@@ -224,7 +225,8 @@ fn update(operator: &mut Operator, instance: &str) {
         .world
         .state()
         .flows()
-        .instance(instance)
+        .instances()
+        .get(instance)
         .unwrap()
         .rollout
         .as_ref()
@@ -302,7 +304,7 @@ fn crash_once(world: &mut World, site: usize) {
         return;
     }
     world.trace(format_args!("fault: the till of site {site} crashes once"));
-    let rollout = world.state().flows().instance(TILL).unwrap().rollout.as_ref();
+    let rollout = world.state().flows().instances().get(TILL).unwrap().rollout.as_ref();
     let passed = rollout.filter(|it| it.state == RolloutState::Complete && it.failures == 0).map(|it| it.revision);
     let worker = &mut world.sites[site];
     let mut processes = worker.tasks.values_mut().filter_map(|task| task.process.as_mut());

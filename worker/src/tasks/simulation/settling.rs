@@ -37,7 +37,7 @@ pub(super) fn settle(world: &mut World) {
 
 /// Whether a simulated worker has no download or change of a task in progress, and no process whose fate is still open.
 fn is_settled(world: &World, site: &Site) -> bool {
-    let records = || world.state().flows().tasks_on(site.host.node);
+    let records = || world.state().flows().tasks().on(site.host.node);
     let is_task_settled = |record: &Task| {
         let Some(actual) = site.tasks.get(&record.id) else {
             return record.is_done() || world.state().flows().resolver().secret_error(record).is_some();
@@ -47,7 +47,7 @@ fn is_settled(world: &World, site: &Site) -> bool {
         };
         let is_in_progress = |change: &Change| match change.phase {
             Phase::Staged | Phase::Due => {
-                record.spec() == world.state().flows().instance(&record.instance).unwrap().spec()
+                record.spec() == world.state().flows().instances().get(&record.instance).unwrap().spec()
                     && !is_held_back(world, record)
             }
             Phase::Downloading => {
@@ -71,7 +71,7 @@ fn is_settled(world: &World, site: &Site) -> bool {
 /// Whether a rollout is making progress, or waiting for a window.
 fn is_rolling_out(world: &World) -> bool {
     let is_in_progress = |rollout: &Rollout| rollout.state == RolloutState::Running && !rollout.awaits_promotion();
-    world.state().flows().instances().filter(|instance| !waits_for_neighbour(world, instance)).any(|instance| {
+    world.state().flows().instances().iter().filter(|instance| !waits_for_neighbour(world, instance)).any(|instance| {
         let flows = world.state().flows();
         let lacks_tasks = |rollout| {
             flows.placed_tasks(instance).next().is_none() && flows.rollout_wait_reason(instance, rollout).is_some()
@@ -98,7 +98,7 @@ pub(super) fn waits_for_neighbour(world: &World, instance: &Instance) -> bool {
 /// adoption as failed.
 pub(super) fn is_held_back(world: &World, task: &Task) -> bool {
     let state = world.state();
-    let instance = state.flows().instance(&task.instance).unwrap();
+    let instance = state.flows().instances().get(&task.instance).unwrap();
     instance.freeze().matches(state.nodes().node(task.node).unwrap())
         || state.rollouts().stall_reason(instance, 0).is_some()
         || waits_for_neighbour(world, instance)

@@ -19,7 +19,7 @@ pub(super) struct Expectation {
 
 /// Starts the instance with what its last rollout has tried, or with the newest version.
 pub(super) fn stop_and_start(operator: &mut Operator, name: &'static str) {
-    let before = operator.world.state().flows().instance(name).unwrap().clone();
+    let before = operator.world.state().flows().instances().get(name).unwrap().clone();
     let tried = before.rollout.as_ref().map(|last| last.undoes.as_deref().unwrap_or(last));
     let mut wanted = before.specification(tried.map_or(before.spec(), Rollout::spec)).into_owned();
     let last_version = wanted.version;
@@ -67,7 +67,7 @@ pub(super) fn stop_and_start(operator: &mut Operator, name: &'static str) {
 fn expect(world: &World, till: &Instance, tried: Option<&Rollout>, site: usize) -> Option<Expectation> {
     let host = &world.sites[site].host;
     let process = process(world, site, TILL).filter(|it| it.is_working(host.now) && it.age(host.now) > REPORT_MS)?;
-    let record = world.state().flows().task_at(TILL, host.node)?;
+    let record = world.state().flows().tasks().at(TILL, host.node)?;
     let version = process.spec.version;
     if !world.has_all_protections(site) || !world.is_in_contact(site) || record.version != version || !record.assigned {
         return None;
@@ -87,7 +87,7 @@ fn expect(world: &World, till: &Instance, tried: Option<&Rollout>, site: usize) 
 pub(super) fn check(world: &mut World) {
     let World { memory, cluster, sites, coverage, app, .. } = world;
     memory.expected_starts.retain(|Expectation { site, version, invariant, subject }| {
-        let task = cluster.state.flows().task_at(TILL, sites[*site].host.node);
+        let task = cluster.state.flows().tasks().at(TILL, sites[*site].host.node);
         let Some(task) = task.filter(|task| task.assigned) else { return true };
         coverage.reach(*invariant);
         assert!(app.contents(task.version) == app.contents(*version), "a stop forgets {subject}: site {site}");

@@ -12,8 +12,8 @@ pub(super) fn print_changes(world: &World, before: &State, outcome: &Outcome) {
     if let Err(failure) = outcome {
         world.trace(format_args!("  rejected: {failure}"));
     }
-    for instance in world.state().flows().instances() {
-        let Some(earlier) = before.flows().instance(&instance.name) else { continue };
+    for instance in world.state().flows().instances().iter() {
+        let Some(earlier) = before.flows().instances().get(&instance.name) else { continue };
         let name = &instance.name;
         if let Some(rollout) = instance.rollout.as_ref().filter(|_| earlier.rollout != instance.rollout) {
             let (spec, version) = (rollout.spec(), rollout.to);

@@ -118,7 +118,7 @@ impl World {
 
     /// The versions that the cluster has, oldest first.
     pub(super) fn versions(&self) -> Vec<u32> {
-        self.state().flows().app(APP).unwrap().versions.keys().copied().collect()
+        self.state().flows().apps().get(APP).unwrap().versions.keys().copied().collect()
     }
 
     pub(super) fn trace(&self, line: fmt::Arguments) {
@@ -292,10 +292,13 @@ impl World {
             return;
         }
         let Proxy { report, pending_steps, .. } = &self.proxies[site];
-        let ended =
-            if pending_steps.is_empty() { self.state().flows().ended_tasks(worker, &report.tasks) } else { Vec::new() };
+        let ended = if pending_steps.is_empty() {
+            self.state().flows().tasks().ended_on(worker, &report.tasks)
+        } else {
+            Vec::new()
+        };
         let (_, epoch) = self.state().nodes().owner_of(worker).unwrap();
-        let trimmed = self.state().flows().trim_report(worker, report.clone());
+        let trimmed = self.state().flows().report_filter().trim(worker, report.clone());
         let proposal = self.state().report_command(worker, epoch, &trimmed.tasks, ended);
         // The proposal and the commands race, so either may take effect first.
         if proposal.is_none() || self.random.one_in(4) {
@@ -399,8 +402,12 @@ impl World {
 
     fn renew_leases(&mut self, site: usize) {
         if self.sites[site].is_online() && self.sites[site].needs_leases() {
-            let grants =
-                self.cluster.state.flows().lease_grants(self.sites[site].host.node, &self.proxies[site].report.tasks);
+            let grants = self
+                .cluster
+                .state
+                .flows()
+                .leases()
+                .grants(self.sites[site].host.node, &self.proxies[site].report.tasks);
             self.sites[site].grant_leases(grants);
             self.run_supervisor(site);
             self.agenda.schedule(Event::Heartbeat(site), self.now + HEARTBEAT_INTERVAL_MS);

@@ -172,6 +172,9 @@ impl<'a> ReportFilter<'a> {
                 note.text = StatusMessage::from(std::mem::take(&mut note.text)).to_string();
                 note.is_of_adoption = false;
             }
+            if self.nodes.level() < longshore_wire::level::SITE_DIRS {
+                reported.start_obstacle = None;
+            }
             reported.refusal.take_if(|refusal| refusal.len() > MAX_REFUSAL_BYTES);
             let has_services = self.nodes.level() >= PROBLEMS;
             let is_kept = |service: &String| has_services && service.len() <= MAX_SERVICE_NAME_BYTES;
@@ -195,5 +198,46 @@ impl Flows {
             tasks: &self.tasks,
             restored_tasks: self.restored_tasks(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::snapshot::tests::populated_state;
+    use longshore_wire::Digest;
+    use longshore_wire::task::{NodeState, TaskState};
+
+    #[test]
+    fn oversized_report_is_trimmed_to_known_tasks_and_archives() {
+        let state = populated_state();
+        let worker = NodeId::from_u128(2);
+        let known = state.flows.tasks.on(worker).next().unwrap().id.clone();
+        let status = |task: TaskId| TaskStatus {
+            task,
+            revision: 1,
+            state: TaskState::Running,
+            restarts: 0,
+            exit_code: None,
+            since_ms: 0,
+            message: Some("reason".to_owned().into()),
+            health: None,
+            schedule: None,
+            update: 0,
+            partitions: vec![],
+            deployment: None,
+            delivery: None,
+        };
+        let unknown = (0..1000).map(|number| TaskId(format!("unknown-{number}")));
+        let tasks = [TaskId("x".repeat(1000))].into_iter().chain(unknown).chain([known.clone(), known.clone()]);
+        let archives = (0..1000_u16).map(|number| Digest([number.to_be_bytes()[1]; 32])).collect();
+        let report = Report { state: NodeState::Ready, tasks: tasks.map(status).collect(), archives };
+        let trimmed = state.flows.report_filter().trim(worker, report);
+        let with_reason: Vec<&TaskId> =
+            trimmed.tasks.iter().filter(|status| status.message.is_some()).map(|status| &status.task).collect();
+        assert_eq!(with_reason, [&known]);
+        assert!(trimmed.tasks.len() <= MAX_UNKNOWN_ITEMS + 1, "{}", trimmed.tasks.len());
+        assert!(trimmed.archives.contains(&Digest([7; 32])) && trimmed.archives.len() <= MAX_UNKNOWN_ITEMS + 1);
+        assert_eq!(state.flows.report_filter().trim(worker, trimmed.clone()), trimmed);
     }
 }
