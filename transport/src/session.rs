@@ -42,6 +42,7 @@ mod stream;
 mod stream_budget;
 mod stream_state;
 mod traffic;
+mod violation;
 mod window;
 mod writer;
 

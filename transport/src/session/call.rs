@@ -4,6 +4,7 @@
 
 use super::shared::Shared;
 use super::state::State;
+use super::violation::Violation;
 use super::{Head, Request};
 use bytes::Bytes;
 use longshore_wire::frame::{Kind, MAX_MESSAGE_BYTES};
@@ -180,7 +181,7 @@ impl Shared {
     ///
     /// # Errors
     /// Fails if no call ever had this id.
-    pub(super) fn on_reply(&self, id: u32, reply: Result<Bytes, Failure>) -> Result<(), String> {
+    pub(super) fn on_reply(&self, id: u32, reply: Result<Bytes, Failure>) -> Result<(), Violation> {
         let call = self.with_state(|state| match state.calls.remove(&id) {
             None => state.check_id_was_used(id).map(|()| None),
             call => Ok(call),

@@ -9,6 +9,7 @@ use super::shared::Shared;
 use super::state::State;
 use super::stream_budget::Purpose;
 use super::stream_state::StreamState;
+use super::violation::Violation;
 use super::window::ReceiveWindow;
 use longshore_wire::frame::{Head, INITIAL_WINDOW_BYTES, Kind, MIN_WINDOW_BYTES, StreamLimits};
 use longshore_wire::{Code, Failure, class, decode, encode};
@@ -35,7 +36,7 @@ impl Shared {
     ///
     /// # Errors
     /// Fails if the frame is an invalid announcement.
-    pub(super) fn negotiate(&self, kind: Kind, payload: &[u8]) -> Result<Negotiation, String> {
+    pub(super) fn negotiate(&self, kind: Kind, payload: &[u8]) -> Result<Negotiation, Violation> {
         let (outcome, limits) = match decode_announcement(kind, payload)? {
             Some(limits) => (Negotiation::Agreed, limits),
             None => (Negotiation::Legacy, StreamLimits { window: INITIAL_WINDOW_BYTES, max_connections: 0 }),
@@ -57,14 +58,14 @@ impl Shared {
 }
 
 /// Returns the limits that a frame announces, or `None` if it is another kind of frame.
-fn decode_announcement(kind: Kind, payload: &[u8]) -> Result<Option<StreamLimits>, String> {
+fn decode_announcement(kind: Kind, payload: &[u8]) -> Result<Option<StreamLimits>, Violation> {
     let head = match Head::decode(payload) {
         Ok(head) if kind == Kind::Notify && head.class == class::STREAM_LIMITS => head,
         _ => return Ok(None),
     };
-    let limits: StreamLimits = decode(&payload[head.length()..]).map_err(|error| error.to_string())?;
+    let limits: StreamLimits = decode(&payload[head.length()..])?;
     if limits.window < MIN_WINDOW_BYTES {
-        return Err(format!("announced a window of {} bytes; the minimum is {MIN_WINDOW_BYTES}", limits.window));
+        return Err(Violation::WindowTooSmall(limits.window));
     }
     Ok(Some(limits))
 }

@@ -6,12 +6,12 @@ use super::driver::TaskExit;
 use super::negotiation::Negotiation;
 use super::request::Responder;
 use super::shared::{CloseMode, Shared};
+use super::violation::Violation;
 use super::{Head, Request, Session, SessionHandler};
 use crate::link::Io;
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use longshore_wire::frame::{Goodbye, HEADER_BYTES, Header, Kind};
 use longshore_wire::{Code, Failure, Outcome, decode, encode};
-use serde::de::DeserializeOwned;
 use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
@@ -115,7 +115,7 @@ async fn read_frame_chunk(shared: &Shared, io: &mut ReadHalf<Box<dyn Io>>, buffe
 
 impl Shared {
     /// Fails the request, stream or call whose frame was discarded for lack of memory.
-    fn reject_discarded(&self, Header { kind, id, .. }: Header) -> Result<(), String> {
+    fn reject_discarded(&self, Header { kind, id, .. }: Header) -> Result<(), Violation> {
         let failure = Failure::new(Code::Busy, "this node's memory budget is exhausted; try again later");
         match kind {
             Kind::Request | Kind::Open => self.with_state(|state| {
@@ -177,7 +177,7 @@ fn peek_header(buffer: &[u8]) -> Option<Header> {
 /// Runs [`dispatch_frames`], and closes the session if the peer has violated the protocol.
 fn dispatch_or_close(shared: &Arc<Shared>, buffer: &mut BytesMut, handler: &dyn SessionHandler) -> bool {
     dispatch_frames(shared, buffer, handler).unwrap_or_else(|violation| {
-        tracing::warn!(peer = %shared, violation, "protocol violation");
+        tracing::warn!(peer = %shared, violation = violation.to_string(), "protocol violation");
         let message = format!("protocol violation by {shared}: {violation}");
         shared.close(Failure::new(Code::Invalid, message).into(), CloseMode::Graceful);
         false
@@ -185,7 +185,11 @@ fn dispatch_or_close(shared: &Arc<Shared>, buffer: &mut BytesMut, handler: &dyn 
 }
 
 /// Dispatches the complete frames in the buffer, up to [`FRAMES_PER_TURN`]. Returns whether more are waiting.
-fn dispatch_frames(shared: &Arc<Shared>, buffer: &mut BytesMut, handler: &dyn SessionHandler) -> Result<bool, String> {
+fn dispatch_frames(
+    shared: &Arc<Shared>,
+    buffer: &mut BytesMut,
+    handler: &dyn SessionHandler,
+) -> Result<bool, Violation> {
     let now = Instant::now();
     let mut frames = 0;
     let mut control = 0;
@@ -195,7 +199,7 @@ fn dispatch_frames(shared: &Arc<Shared>, buffer: &mut BytesMut, handler: &dyn Se
         (state.close_info.is_some(), state.negotiation == Negotiation::Pending)
     });
     while !is_closing && let Some(header) = buffer.first_chunk::<HEADER_BYTES>() {
-        let header = Header::decode(*header).map_err(|error| error.to_string())?;
+        let header = Header::decode(*header)?;
         let length = header.length as usize;
         if buffer.len() < HEADER_BYTES + length {
             break;
@@ -241,11 +245,11 @@ fn dispatch_frame(
     now: Instant,
     Header { kind, id, .. }: Header,
     mut payload: Bytes,
-) -> Result<(), String> {
+) -> Result<(), Violation> {
     match kind {
         Kind::Request => {
-            let timeout = payload.try_get_u32().map_err(|_| "received a request frame without a timeout")?;
-            let head = Head::decode(&payload).map_err(|error| error.to_string())?;
+            let timeout = take_u32(&mut payload, "request", "a timeout")?;
+            let head = Head::decode(&payload)?;
             let head_length = head.length();
             let class = head.class.to_owned();
             let Head { worker, id: request_id, .. } = head;
@@ -258,40 +262,40 @@ fn dispatch_frame(
             }
         }
         Kind::Reply => shared.on_reply(id, Ok(payload))?,
-        Kind::Failed => shared.on_reply(id, Err(decode_payload(&payload)?))?,
+        Kind::Failed => shared.on_reply(id, Err(decode(&payload)?))?,
         Kind::Cancel => shared.on_cancel(id)?,
         Kind::Notify => {
-            let head = Head::decode(&payload).map_err(|error| error.to_string())?;
+            let head = Head::decode(&payload)?;
             handler.notify(&Session::new(shared), head, payload.slice(head.length()..));
         }
         Kind::Open => {
-            let head = Head::decode(&payload).map_err(|error| error.to_string())?;
+            let head = Head::decode(&payload)?;
             if let Some(stream) = shared.on_open(id, head.class)? {
                 handler.open(&Session::new(shared), head, payload.slice(head.length()..), stream);
             }
         }
         Kind::Data => shared.with_state(|state| state.on_data(id, payload))?,
         Kind::Credit => {
-            let bytes =
-                payload.try_get_u32().map_err(|_| "received a flow control credit frame without a byte count")?;
+            let bytes = take_u32(&mut payload, "flow control credit", "a byte count")?;
             shared.with_state(|state| state.on_credit(id, bytes))?;
         }
         Kind::Finish => shared.with_state(|state| state.on_finish(id))?,
         Kind::Reset => {
-            let reason = decode_payload(&payload)?;
+            let reason = decode(&payload)?;
             shared.with_state(|state| state.on_reset(id, reason))?;
         }
         Kind::Ping => shared.on_ping(&payload, now),
         Kind::Pong => shared.on_pong(&payload, now),
         Kind::Goodbye => {
-            let last = payload.try_get_u32().map_err(|_| "received a goodbye frame without the last request id")?;
-            let goodbye: Goodbye = decode_payload(&payload)?;
+            let last = take_u32(&mut payload, "goodbye", "the last request id")?;
+            let goodbye: Goodbye = decode(&payload)?;
             shared.close(goodbye.into(), CloseMode::ByPeer(last));
         }
     }
     Ok(())
 }
 
-fn decode_payload<T: DeserializeOwned>(payload: &[u8]) -> Result<T, String> {
-    decode(payload).map_err(|error| error.to_string())
+/// Removes the number with which the payload of a `frame` starts.
+fn take_u32(payload: &mut Bytes, frame: &'static str, field: &'static str) -> Result<u32, Violation> {
+    payload.try_get_u32().map_err(|_| Violation::MissingField { frame, field })
 }

@@ -9,6 +9,7 @@ use super::call::ForwardedRequest;
 use super::close_info::truncate_failure;
 use super::shared::{Shared, TASKS};
 use super::state::State;
+use super::violation::Violation;
 use super::{Head, Session};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -71,7 +72,7 @@ impl Shared {
     ///
     /// # Errors
     /// Fails if the peer used an invalid id.
-    pub(super) fn on_request(&self, id: u32, body_len: usize) -> Result<Option<u64>, String> {
+    pub(super) fn on_request(&self, id: u32, body_len: usize) -> Result<Option<u64>, Violation> {
         let limit = self.options.max_requests as usize;
         self.with_state(|state| {
             if state.close_info.is_some() {
@@ -107,7 +108,7 @@ impl Shared {
     ///
     /// # Errors
     /// Fails if no request ever had this id.
-    pub(super) fn on_cancel(&self, id: u32) -> Result<(), String> {
+    pub(super) fn on_cancel(&self, id: u32) -> Result<(), Violation> {
         let inbound = self.with_state(|state| match state.inbound_requests.get_mut(&id) {
             None => state.check_id_was_used(id).map(|()| None),
             Some(InboundRequest { execution: execution @ (Execution::Held | Execution::Cancelled), .. }) => {

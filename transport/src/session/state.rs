@@ -8,6 +8,7 @@ use super::negotiation::Negotiation;
 use super::pacer::{PROBE_PAYLOAD, Pacer};
 use super::request::InboundRequest;
 use super::stream_state::StreamState;
+use super::violation::Violation;
 use bytes::Bytes;
 use longshore_wire::frame::{HEADER_BYTES, Head, Header, Kind, MIN_WINDOW_BYTES, StreamLimits};
 use rustc_hash::FxHashMap;
@@ -369,16 +370,14 @@ impl State {
     ///
     /// # Errors
     /// Fails if the id does not increase, is still in use, or has the wrong parity.
-    pub(super) fn register_peer_id(&mut self, id: u32) -> Result<(), String> {
+    pub(super) fn register_peer_id(&mut self, id: u32) -> Result<(), Violation> {
         if id == 0 || !self.is_peer_id(id) {
-            return Err(format!(
-                "request or stream id {id} is not valid for the peer: it is 0 or has the wrong parity"
-            ));
+            return Err(Violation::InvalidId(id));
         }
         // A peer that skips many ids soon wraps around to ids that are still in use.
         if !is_after(id, self.last_peer_id) || self.inbound_requests.contains_key(&id) || self.streams.contains_key(&id)
         {
-            return Err(format!("request or stream id {id} was reused"));
+            return Err(Violation::ReusedId(id));
         }
         self.last_peer_id = id;
         Ok(())
@@ -388,13 +387,9 @@ impl State {
     ///
     /// # Errors
     /// Fails if no request or stream ever had this id.
-    pub(super) fn check_id_was_used(&self, id: u32) -> Result<(), String> {
+    pub(super) fn check_id_was_used(&self, id: u32) -> Result<(), Violation> {
         let last = if self.is_peer_id(id) { self.last_peer_id } else { self.last_local_id };
-        if id == 0 || is_after(id, last) {
-            Err(format!("received a frame for an unknown id: no request or stream ever had the id {id}"))
-        } else {
-            Ok(())
-        }
+        if id == 0 || is_after(id, last) { Err(Violation::UnknownId(id)) } else { Ok(()) }
     }
 }
 

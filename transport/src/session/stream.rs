@@ -15,6 +15,7 @@ use super::call::check_size;
 use super::negotiation::Negotiation;
 use super::shared::Shared;
 use super::stream_state::credit_cost;
+use super::violation::Violation;
 use bytes::{Buf, Bytes};
 use longshore_wire::frame::{Kind, MAX_DATA_BYTES};
 use longshore_wire::{Failure, encode};
@@ -48,7 +49,7 @@ impl Shared {
     ///
     /// # Errors
     /// Fails if the peer used an invalid id.
-    pub(super) fn on_open(self: &Arc<Self>, id: u32, class: &str) -> Result<Option<Stream>, String> {
+    pub(super) fn on_open(self: &Arc<Self>, id: u32, class: &str) -> Result<Option<Stream>, Violation> {
         self.with_state(|state| {
             if state.close_info.is_some() {
                 return Ok(None);

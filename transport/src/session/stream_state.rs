@@ -8,6 +8,7 @@ use super::data_queue::DataFrame;
 use super::negotiation::Negotiation;
 use super::reader::ZERO_COPY_THRESHOLD;
 use super::state::State;
+use super::violation::Violation;
 use super::window::ReceiveWindow;
 use bytes::Bytes;
 use longshore_wire::frame::{Kind, MIN_FRAME_COST_BYTES, MIN_WINDOW_BYTES};
@@ -114,16 +115,16 @@ impl StreamState {
     }
 }
 
-/// Handlers for incoming stream frames. An error means that the peer violated the protocol.
+/// Handlers for incoming stream frames.
 impl State {
     /// Buffers a data frame for stream `id`, and deducts it from the stream's receive window.
-    pub(super) fn on_data(&mut self, id: u32, bytes: Bytes) -> Result<(), String> {
+    pub(super) fn on_data(&mut self, id: u32, bytes: Bytes) -> Result<(), Violation> {
         let Some(stream) = self.streams.get_mut(&id) else { return self.check_id_was_used(id) };
         if stream.peer_finished || bytes.is_empty() {
-            return Err(format!("received an empty data frame, or data after the end of stream {id}"));
+            return Err(Violation::UnexpectedData(id));
         }
         let credit = stream.window.credit.checked_sub(credit_cost(bytes.len()));
-        stream.window.credit = credit.ok_or_else(|| format!("received more data than stream {id} had credit for"))?;
+        stream.window.credit = credit.ok_or(Violation::CreditExceeded(id))?;
         if stream.abandoned {
             self.remove_stream(id);
             let reason = Failure::new(Code::Unavailable, "the stream is no longer read");
@@ -146,19 +147,19 @@ impl State {
     }
 
     /// Adds `bytes` of flow control credit from the peer to the send window of stream `id`.
-    pub(super) fn on_credit(&mut self, id: u32, bytes: u32) -> Result<(), String> {
+    pub(super) fn on_credit(&mut self, id: u32, bytes: u32) -> Result<(), Violation> {
         let Some(stream) = self.streams.get_mut(&id) else { return self.check_id_was_used(id) };
         let window = stream.send_window.checked_add(bytes);
-        stream.send_window = window.ok_or_else(|| format!("credit overflows the window of stream {id}"))?;
+        stream.send_window = window.ok_or(Violation::CreditOverflow(id))?;
         self.wakers.extend(stream.write_waker.take());
         Ok(())
     }
 
     /// Records that the peer has finished sending on stream `id`.
-    pub(super) fn on_finish(&mut self, id: u32) -> Result<(), String> {
+    pub(super) fn on_finish(&mut self, id: u32) -> Result<(), Violation> {
         let Some(stream) = self.streams.get_mut(&id) else { return self.check_id_was_used(id) };
         if stream.peer_finished {
-            return Err(format!("stream {id} was finished twice"));
+            return Err(Violation::FinishedTwice(id));
         }
         // A reset overtakes earlier data and finish frames. That data was discarded, so this is not a clean EOF.
         if stream.error.is_some() {
@@ -172,7 +173,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn on_reset(&mut self, id: u32, reason: Failure) -> Result<(), String> {
+    pub(super) fn on_reset(&mut self, id: u32, reason: Failure) -> Result<(), Violation> {
         let Some(stream) = self.streams.get_mut(&id) else { return self.check_id_was_used(id) };
         if !stream.peer_finished {
             self.unread_bytes -= stream.discard_incoming();
