@@ -34,9 +34,9 @@ pub(super) fn space_priority(entry: &[u8]) -> SpacePriority {
 /// Checks that the leader may append this entry.
 ///
 /// # Errors
-/// The failure of the write gate, unless that is a lack of space and the entry only frees space.
+/// The failure that blocks writes, unless that is a lack of space and the entry only frees space.
 pub(super) fn admit_as_leader(engine: &Engine, entry: &[u8]) -> Result<(), Failure> {
-    let Err(failure) = engine.write_gate.check() else { return Ok(()) };
+    let Err(failure) = engine.write_block.check() else { return Ok(()) };
     // The log's last segment is left to votes and to the operator.
     let has_spare_segment = engine.log.space_error().borrow().is_none();
     let required = if has_spare_segment { SpacePriority::Automatic } else { SpacePriority::Operator };
@@ -63,14 +63,14 @@ pub(super) async fn run(group: Group) {
     }
 }
 
-/// Runs one round of disk checks: updates election eligibility and the write gate, and may transfer leadership.
+/// Runs one round of disk checks: updates election eligibility, blocks or allows writes, and may transfer leadership.
 async fn check_disks(group: &Group) {
     let engine = group.engine();
     let is_low = engine.disk.level() < SpaceLevel::Sufficient;
     let status = group.status();
     if !is_low && !status.is_leader {
         engine.raft.runtime_config().elect(true);
-        engine.write_gate.set(None);
+        engine.write_block.set(None);
         return;
     }
     let others: BTreeSet<NodeId> = status.voters.iter().copied().filter(|node| *node != engine.node).collect();
@@ -85,7 +85,7 @@ async fn check_disks(group: &Group) {
     // Voters that do not respond count as having space, unless all that respond have none.
     let majority_lacks_space =
         status.voters.len().saturating_sub(low_on_space.len()) < majority || (is_low && with_space.is_empty());
-    engine.write_gate.set(if !status.is_leader {
+    engine.write_block.set(if !status.is_leader {
         None
     } else if majority_lacks_space {
         Some(no_space_failure(group, &low_on_space))

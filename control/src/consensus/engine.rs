@@ -51,7 +51,7 @@ pub(super) struct Engine {
     /// Monitors the free space on the disk that holds the log and snapshots.
     pub(super) disk: DiskSpace,
     /// Rejects proposals on the leader while disk space is low.
-    pub(super) write_gate: WriteGate,
+    pub(super) write_block: WriteBlock,
 }
 
 impl Engine {
@@ -172,9 +172,9 @@ impl Default for CompactionLimits {
 
 /// Holds the failure with which the leader currently rejects proposals, if any.
 #[derive(Debug, Default)]
-pub(super) struct WriteGate(Mutex<Option<Failure>>);
+pub(super) struct WriteBlock(Mutex<Option<Failure>>);
 
-impl WriteGate {
+impl WriteBlock {
     /// # Errors
     /// `Unavailable` during a leadership transfer, `NoSpace` if the disks of too many nodes are full.
     pub(super) fn check(&self) -> Result<(), Failure> {

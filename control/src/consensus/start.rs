@@ -6,7 +6,7 @@ use super::adapter::network::Network;
 use super::compaction;
 use super::confirm::AdvertisedCommit;
 use super::disk_guard;
-use super::engine::{CompactionLimits, Engine, WriteGate};
+use super::engine::{CompactionLimits, Engine, WriteBlock};
 use super::freshness::{self, Freshness};
 use super::group::Group;
 use super::join;
@@ -186,7 +186,7 @@ impl Group {
             metrics: GroupMetrics::default(),
             limits: options.limits,
             disk: options.disk,
-            write_gate: WriteGate::default(),
+            write_block: WriteBlock::default(),
         };
         let group = spawn_loops(Arc::new(engine), options.election.1 * 2);
         options.peers.set_banned(group.state().auth().banned_control_nodes());
