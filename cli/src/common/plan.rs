@@ -98,11 +98,11 @@ pub(crate) fn describe_separations(plan: &InstancePlan) -> impl Iterator<Item = 
 
 /// Describes what a planned rollout would wait for: promotion after its first tasks (the canary), and the maintenance
 /// window. `planned` is the result of a dry run.
-pub(crate) fn describe_gates(planned: &Instance, request: &StartRollout) -> Vec<String> {
+pub(crate) fn describe_delays(planned: &Instance, request: &StartRollout) -> Vec<String> {
     let Some(rollout) = progress::spec_rollout(planned).filter(|rollout| rollout.state.is_in_progress()) else {
         return Vec::new();
     };
-    if planned.plan.as_ref().is_some_and(|plan| !is_gated(plan)) {
+    if planned.plan.as_ref().is_some_and(|plan| !can_be_delayed(plan)) {
         return Vec::new();
     }
     let uses_window = !request.now && rollout.kind != Some(RolloutKind::Rollback);
@@ -110,21 +110,21 @@ pub(crate) fn describe_gates(planned: &Instance, request: &StartRollout) -> Vec<
 }
 
 /// Whether a canary or a window can delay a plan. Neither delays a mere change of placement.
-pub(crate) fn is_gated(plan: &InstancePlan) -> bool {
+pub(crate) fn can_be_delayed(plan: &InstancePlan) -> bool {
     !plan.restart.is_empty() || (!plan.start.is_empty() && plan.from_version != plan.to_version)
 }
 
 pub(crate) fn describe_canary_and_window(canary: Option<&str>, window: Option<&Window>) -> Vec<String> {
-    let mut gates = Vec::new();
+    let mut delays = Vec::new();
     if let Some(canary) = canary {
         let canary = display_text(&canary);
-        gates.push(format!("holds the rollout after its canary ({canary}) until `longshore flow promote`"));
+        delays.push(format!("holds the rollout after its canary ({canary}) until `longshore flow promote`"));
     }
     if let Some(window) = window {
         let exception = if canary.is_some() { ", which the canary ignores" } else { "" };
-        gates.push(format!("waits for the window {}{exception}", options::describe_window(window)));
+        delays.push(format!("waits for the window {}{exception}", options::describe_window(window)));
     }
-    gates
+    delays
 }
 
 /// Returns a warning if an update ends tasks. With a new version, the operator may have meant a canary.
@@ -289,9 +289,9 @@ mod tests {
     fn canary_and_window_delay_a_new_process_but_not_a_change_of_placement() {
         let (same, workers) = (InstancePlan::default, || vec!["w1".to_owned()]);
         let upgrade = || InstancePlan { to_version: 1, ..same() };
-        assert!(is_gated(&InstancePlan { restart: workers(), ..same() }));
-        assert!(is_gated(&InstancePlan { start: workers(), ..upgrade() }));
-        assert!(!is_gated(&InstancePlan { start: workers(), end: workers(), ..same() }));
-        assert!(!is_gated(&InstancePlan { unchanged: 1, ..upgrade() }));
+        assert!(can_be_delayed(&InstancePlan { restart: workers(), ..same() }));
+        assert!(can_be_delayed(&InstancePlan { start: workers(), ..upgrade() }));
+        assert!(!can_be_delayed(&InstancePlan { start: workers(), end: workers(), ..same() }));
+        assert!(!can_be_delayed(&InstancePlan { unchanged: 1, ..upgrade() }));
     }
 }

@@ -142,7 +142,14 @@ impl Plan {
     }
 
     fn record_change(&mut self, action: &'static str, kind: &'static str, name: &str, fields: Vec<FieldChange>) {
-        self.report.changes.push(Change { action, kind, name: name.to_owned(), fields, plan: None, gates: Vec::new() });
+        self.report.changes.push(Change {
+            action,
+            kind,
+            name: name.to_owned(),
+            fields,
+            plan: None,
+            delays: Vec::new(),
+        });
     }
 
     fn record_instance_change(
@@ -153,7 +160,7 @@ impl Plan {
         plan: Option<InstancePlan>,
     ) {
         let name = name.to_owned();
-        self.report.changes.push(Change { action, kind: "instance", name, fields, plan, gates: Vec::new() });
+        self.report.changes.push(Change { action, kind: "instance", name, fields, plan, delays: Vec::new() });
     }
 
     /// Plans the creation of missing topics and any retention changes. Fails if a partition count differs.
@@ -344,7 +351,7 @@ impl Plan {
             self.report.waiting.push(WaitingRollout { instance: name.clone(), waits_for });
         }
         let plan = preview::update(client, entry, instance, &request).await;
-        let (plan, gates) = plan.map_err(|error| error.context(file.location(flow.offset)))?;
+        let (plan, delays) = plan.map_err(|error| error.context(file.location(flow.offset)))?;
         self.warnings.extend(plan.as_ref().and_then(describe_ended_tasks));
         self.report.changes.push(Change {
             action: "update",
@@ -352,7 +359,7 @@ impl Plan {
             name: name.clone(),
             fields,
             plan,
-            gates,
+            delays,
         });
         self.flows.push(FlowStep::Update { archive: resolved.archive, name: name.clone(), request });
         Ok(())

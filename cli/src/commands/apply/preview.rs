@@ -88,8 +88,8 @@ pub(super) async fn update(
         dry_run.version = Some(instance.version);
         planned = client.call(instances::UPDATE, [entry.name]).body(&dry_run).await;
     }
-    let (mut gates, mut plan) = match planned {
-        Ok(planned) => (plan::describe_gates(&planned, &request.rollout), planned.plan),
+    let (mut delays, mut plan) = match planned {
+        Ok(planned) => (plan::describe_delays(&planned, &request.rollout), planned.plan),
         Err(error) if error.code() == Code::Forbidden => (Vec::new(), None),
         Err(error) => return Err(error.into()),
     };
@@ -98,12 +98,12 @@ pub(super) async fn update(
     {
         plan::add_new_archive(client, plan, instance, (&archive.manifest, &archive.details), &entry.resolved.args)
             .await?;
-        if plan::is_gated(plan) {
+        if plan::can_be_delayed(plan) {
             let window = entry.window().filter(|_| !request.rollout.now);
-            gates = plan::describe_canary_and_window(canary(entry, &request.rollout), window);
+            delays = plan::describe_canary_and_window(canary(entry, &request.rollout), window);
         }
     }
-    Ok((plan, gates))
+    Ok((plan, delays))
 }
 
 /// The canary of the command, or else of the file. `--no-canary` is sent as an empty one.

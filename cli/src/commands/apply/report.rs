@@ -39,7 +39,7 @@ pub(super) struct Change {
     pub(super) plan: Option<InstancePlan>,
     /// What the change's rollout waits for.
     #[serde(skip)]
-    pub(super) gates: Vec<String>,
+    pub(super) delays: Vec<String>,
 }
 
 /// A changed field. `null` means that the value is unset.
@@ -65,7 +65,7 @@ impl Report {
 
     /// Prints each change with its fields and its effect on tasks, then the totals.
     pub(super) fn print(&self) -> anyhow::Result<()> {
-        for Change { action, kind, name, fields, plan, gates } in &self.changes {
+        for Change { action, kind, name, fields, plan, delays } in &self.changes {
             let action = if *action == "wait" { "wait for" } else { action };
             output::line(&output::sanitize(&format!("{action} {kind} {name}")))?;
             for FieldChange { field, from, to } in fields {
@@ -79,7 +79,7 @@ impl Report {
             if let Some(plan) = plan {
                 plan::print_effects(plan)?;
             }
-            gates.iter().try_for_each(|gate| output::line(&format!("    {gate}")))?;
+            delays.iter().try_for_each(|delay| output::line(&format!("    {delay}")))?;
         }
         for WaitingRollout { instance, waits_for } in &self.waiting {
             let state = if *waits_for == UnsettledReason::Window {

@@ -28,7 +28,7 @@ pub(super) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<(
     if args.dry_run {
         let request = StartRollout { to: args.to, dry_run: true, ..options::to_request(&args.waves) };
         let planned = remote.api.call(instances::UPGRADE, [name]).body(&request).await?;
-        return print_dry_run(remote, &planned, &plan::describe_gates(&planned, &request));
+        return print_dry_run(remote, &planned, &plan::describe_delays(&planned, &request));
     }
     remote.print(&upgrade_instance(&remote.api, name, args.to, &args.waves).await?, |_| Ok(()))
 }
@@ -68,7 +68,7 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
             specifications::print_table(&instance)?;
             output::line("")?;
         }
-        settings.extend(plan::describe_gates(&instance, &request.rollout));
+        settings.extend(plan::describe_delays(&instance, &request.rollout));
         return print_dry_run(remote, &instance, &settings);
     }
     for setting in &settings {
@@ -192,7 +192,7 @@ pub(super) async fn promote(remote: &Remote, args: &Promote) -> anyhow::Result<(
     let mut instance = client.call(instances::PROMOTE, [name]).body(&request).await?;
     let rollout = StartRollout { now: args.now, canary: Some(String::new()), ..StartRollout::default() };
     if args.dry_run {
-        return print_dry_run(remote, &instance, &plan::describe_gates(&instance, &rollout));
+        return print_dry_run(remote, &instance, &plan::describe_delays(&instance, &rollout));
     }
     let is_in_progress = spec_rollout(&instance).is_some_and(|rollout| rollout.state.is_in_progress());
     if args.now && is_in_progress && instance.window.is_some() {
