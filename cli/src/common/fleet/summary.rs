@@ -10,6 +10,25 @@ use std::collections::{BTreeMap, HashSet};
 /// The maximum number of names in one list.
 const MAX_LISTED_NAMES: usize = 20;
 
+/// What became of a request that has not succeeded, in the order of the summary.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum FailureKind {
+    /// It took effect, and ended with an error.
+    Failed,
+    NotDone,
+    Unknown,
+}
+
+impl FailureKind {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Failed => "failed",
+            Self::NotDone => "not done",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
 /// Collects the final result of each node.
 pub(crate) struct Summary {
     /// The plural noun for the targets in messages: "workers" or "nodes".
@@ -21,7 +40,7 @@ pub(crate) struct Summary {
     /// The ids of the nodes that have responded.
     responded: HashSet<String>,
     /// The names of the failed nodes and the first node's error message, by outcome and error code.
-    failures: BTreeMap<(&'static str, String), (Vec<String>, String)>,
+    failures: BTreeMap<(FailureKind, String), (Vec<String>, String)>,
     /// The names of the nodes whose command exited with a non-zero code, by that code.
     names_by_exit_code: BTreeMap<u8, Vec<String>>,
     /// The highest exit code so far, which becomes the CLI's exit code.
@@ -57,9 +76,9 @@ impl Summary {
             return;
         };
         let outcome = match result.outcome {
-            Some(Outcome::Done) => "done",
-            Some(Outcome::NotDone) => "not done",
-            Some(Outcome::Unknown) | None => "unknown",
+            Some(Outcome::Done) => FailureKind::Failed,
+            Some(Outcome::NotDone) => FailureKind::NotDone,
+            Some(Outcome::Unknown) | None => FailureKind::Unknown,
         };
         self.exit_code = self.exit_code.max(Exit::from(error.code) as u8);
         let group = self.failures.entry((outcome, output::cell(&error.code)));
@@ -96,20 +115,15 @@ impl Summary {
 
     /// Formats the summary: the outcome counts, the failures by cause, and the nodes that have not responded.
     fn lines(&self, stop_reason: Option<&str>, pending: &[String]) -> Vec<String> {
-        let count = |outcome: &str| {
-            let groups = self.failures.iter().filter(|((group_outcome, _), _)| *group_outcome == outcome);
-            groups.map(|(_, (names, _))| names.len()).sum::<usize>()
-        };
-        let outcomes = ["done", "not done", "unknown"].map(|outcome| (outcome, count(outcome)));
-        let responded = self.done + outcomes.iter().map(|(_, count)| count).sum::<usize>();
+        let mut counts = BTreeMap::<FailureKind, usize>::new();
+        for ((kind, _), (names, _)) in &self.failures {
+            *counts.entry(*kind).or_default() += names.len();
+        }
+        let responded = self.done + counts.values().sum::<usize>();
         let mut lines = Vec::new();
         if self.total > 1 || responded > 1 {
             let mut parts = vec![format!("{} done", self.done)];
-            let failed = outcomes.iter().filter(|(_, count)| *count > 0);
-            parts.extend(failed.map(|(outcome, count)| match *outcome {
-                "done" => format!("{count} failed"),
-                outcome => format!("{count} {outcome}"),
-            }));
+            parts.extend(counts.iter().map(|(kind, count)| format!("{count} {}", kind.name())));
             lines.push(format!("{} {}: {}", self.total.max(responded), self.noun, parts.join(", ")));
             lines.extend(
                 self.names_by_exit_code
@@ -117,12 +131,12 @@ impl Summary {
                     .map(|(code, names)| format!("exit code {code}: {}", abbreviate_names(names))),
             );
         }
-        for ((outcome, _), (names, reason)) in &self.failures {
-            let outcome = if *outcome == "done" { "failed" } else { outcome };
+        for ((kind, _), (names, reason)) in &self.failures {
+            let outcome = kind.name();
             let example = if names.len() > 1 { "for example: " } else { "" };
             lines.push(format!("{outcome}: {}: {example}{}", abbreviate_names(names), output::sanitize(reason)));
         }
-        if self.can_queue && self.failures.contains_key(&("not done", output::cell(&Code::NotConnected))) {
+        if self.can_queue && self.failures.contains_key(&(FailureKind::NotDone, output::cell(&Code::NotConnected))) {
             lines.push("to reach workers when they return, repeat this for them with --queue".to_owned());
         }
         if let Some(stop_reason) = stop_reason {
