@@ -88,7 +88,7 @@ pub(crate) fn build_window(cron: &str, length: Duration, time_zone: Option<&str>
         length_ms: to_millis(length),
         time_zone: time_zone.unwrap_or(DEFAULT_TIME_ZONE).trim().to_owned(),
     };
-    longshore_archive::window::check(&window)?;
+    longshore_archive::window::check(&window).map_err(|error| error.to_string())?;
     Ok(Window { cron: window.cron, length_ms: window.length_ms, time_zone: Some(window.time_zone) })
 }
 

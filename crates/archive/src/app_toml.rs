@@ -28,6 +28,7 @@ use serde::de::{Error as _, IntoDeserializer as _};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use toml::Spanned;
 
@@ -70,7 +71,7 @@ pub(crate) struct SourceFile {
 
 impl SourceFile {
     /// Creates an error that names a key of a flow, and its line.
-    fn error_in_flow(&self, flow: &str, key: &str, reason: &str) -> ArchiveError {
+    fn error_in_flow(&self, flow: &str, key: &str, reason: impl Display) -> ArchiveError {
         let line = line_of(&self.text, &["flows", flow, key]).unwrap_or(1);
         ArchiveError::AppToml { file: self.path.clone(), line, reason: format!("flows.{flow}.{key}: {reason}") }
     }
@@ -262,10 +263,10 @@ struct Source<'a> {
 
 impl Source<'_> {
     /// Creates an error that names the line and key at this byte offset.
-    fn error_at(&self, offset: usize, reason: String) -> ArchiveError {
+    fn error_at(&self, offset: usize, reason: impl Display) -> ArchiveError {
         let line = 1 + self.text.as_bytes().iter().take(offset).filter(|byte| **byte == b'\n').count();
         let key = diagnostics::key_at(self.text, offset).map(|key| format!("{key}: "));
-        let reason = key.unwrap_or_default() + &reason;
+        let reason = format!("{}{reason}", key.unwrap_or_default());
         ArchiveError::AppToml { file: self.path.to_owned(), line, reason }
     }
 
@@ -282,11 +283,11 @@ impl Source<'_> {
     }
 
     /// Parses an optional string, and appends the parser's error to the message.
-    fn parse_value<V>(
+    fn parse_value<V, E: Display>(
         &self,
         raw: Option<Spanned<String>>,
         expected: &str,
-        parse: impl FnOnce(&str) -> Result<V, String>,
+        parse: impl FnOnce(&str) -> Result<V, E>,
     ) -> Result<Option<V>, ArchiveError> {
         let Some(raw) = raw else { return Ok(None) };
         let invalid =
@@ -323,7 +324,7 @@ impl Source<'_> {
             && runtime == DOCKER
         {
             let reason = "a request cannot have an entry with runtime \"docker\", where a running task handles it; remove this line";
-            return Err(self.error_at(entry.span().start, reason.to_owned()));
+            return Err(self.error_at(entry.span().start, reason));
         }
         let timeout_ms =
             self.parse_value(raw.timeout, "a duration such as \"10s\"", |text| match parse_duration_ms(text)? {
@@ -446,22 +447,25 @@ fn parse_duration_ms(text: &str) -> Result<u64, String> {
     longshore_input::parse_duration(text)?.as_millis().try_into().map_err(|_| "the duration is too long".to_owned())
 }
 
+/// A number that JSON cannot represent.
+#[derive(Debug, thiserror::Error)]
+#[error("NaN and infinity cannot be represented in JSON")]
+pub struct NonFiniteNumber;
+
 /// Converts a TOML argument value to the JSON that tasks receive.
 ///
 /// # Errors
-/// Fails for a number that JSON cannot represent (NaN or infinity).
-pub fn toml_to_json(value: toml::Value) -> Result<Value, String> {
+/// Fails for NaN and infinity.
+pub fn toml_to_json(value: toml::Value) -> Result<Value, NonFiniteNumber> {
     Ok(match value {
         toml::Value::String(text) => Value::String(text),
         toml::Value::Integer(number) => Value::from(number),
-        toml::Value::Float(number) => serde_json::Number::from_f64(number)
-            .map(Value::Number)
-            .ok_or("NaN and infinity cannot be represented in JSON")?,
+        toml::Value::Float(number) => serde_json::Number::from_f64(number).map(Value::Number).ok_or(NonFiniteNumber)?,
         toml::Value::Boolean(flag) => Value::Bool(flag),
         toml::Value::Datetime(time) => Value::String(time.to_string()),
         toml::Value::Array(items) => Value::Array(items.into_iter().map(toml_to_json).collect::<Result<_, _>>()?),
         toml::Value::Table(table) => Value::Object(
-            table.into_iter().map(|(key, value)| Ok((key, toml_to_json(value)?))).collect::<Result<_, String>>()?,
+            table.into_iter().map(|(key, value)| Ok((key, toml_to_json(value)?))).collect::<Result<_, _>>()?,
         ),
     })
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, ExitStatus, Output, Stdio};
 
 /// Where an archive has the images that packing has built or pulled.
 pub const IMAGES_DIR: &str = ".longshore-images/";
@@ -44,17 +44,42 @@ pub struct Config {
     pub unset: Vec<String>,
 }
 
+/// Why Docker Compose cannot be used, or has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ComposeError {
+    #[error(
+        "Docker Compose is not installed: neither `docker compose` nor `docker-compose` works; install 2.26 or later"
+    )]
+    NotInstalled,
+    #[error("Docker Compose {0} is too old; install 2.26 or later")]
+    TooOld(String),
+    #[error("cannot run Docker Compose: {0}")]
+    Spawn(io::Error),
+    /// The end of its stderr, which may quote the value of a variable.
+    #[error("{0}")]
+    Stderr(String),
+    /// It has failed without stating a cause.
+    #[error("Docker Compose failed ({0})")]
+    Exit(ExitStatus),
+    #[error("Docker Compose printed no JSON")]
+    NoJson,
+    #[error(
+        "the Compose file uses variables that are not set: {}; set each in .env or in the flow's `env`, or give it a default such as ${{{example}:-}}",
+        names.join(", ")
+    )]
+    Unset { names: Vec<String>, example: String },
+}
+
 impl Compose {
     /// Finds the plugin of the `docker` command, or else the standalone binary. Blocks.
     ///
     /// # Errors
-    /// Returns a message for users, which tells a missing Compose from an outdated one.
-    pub fn find() -> Result<Self, String> {
+    /// Fails if Compose is missing or outdated.
+    pub fn find() -> Result<Self, ComposeError> {
         // Like `docker`, this falls back to the user database: systemd sets no `HOME` for root.
         let in_home = || std::env::home_dir().map(|home| home.join(".docker"));
         let config_dir = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from).or_else(in_home);
-        let mut cause =
-            "Docker Compose is not installed: neither `docker compose` nor `docker-compose` works".to_owned();
+        let mut error = ComposeError::NotInstalled;
         for (name, args) in [("docker", vec!["compose".to_owned()]), ("docker-compose", Vec::new())] {
             let Some(program) = find_on_path(name) else { continue };
             let compose = Self { program, args, config_dir: config_dir.clone() };
@@ -63,9 +88,9 @@ impl Compose {
             if !is_too_old(&version) {
                 return Ok(compose);
             }
-            cause = format!("Docker Compose {} is too old", version.trim());
+            error = ComposeError::TooOld(version.trim().to_owned());
         }
-        Err(format!("{cause}; install 2.26 or later"))
+        Err(error)
     }
 
     /// Builds a command for the project `name` in `dir`. `variables` are its whole environment.
@@ -94,10 +119,10 @@ impl Config {
     /// Reads the output of a command with [`Config::args`].
     ///
     /// # Errors
-    /// Returns a message for users, which may quote the value of a variable.
-    pub fn parse(output: io::Result<Output>) -> Result<Self, String> {
+    /// As [`check`], and if the output is not JSON.
+    pub fn parse(output: io::Result<Output>) -> Result<Self, ComposeError> {
         let output = check(output)?;
-        let model = serde_json::from_slice(&output.stdout).map_err(|_| "Docker Compose printed no JSON".to_owned())?;
+        let model = serde_json::from_slice(&output.stdout).map_err(|_| ComposeError::NoJson)?;
         let mut unset = Vec::new();
         for line in String::from_utf8_lossy(&output.stderr).lines() {
             if let Some((head, _)) = line.split_once(UNSET_VARIABLE_WARNING)
@@ -117,7 +142,7 @@ impl Config {
 
     /// Forgets the unset variables that have no effect: Compose 2 also warns of `B` in `${A:-${B}}` while `A` is set.
     /// `probe` is the result of the same command with [`Config::placeholders`]. If it has failed, one has an effect.
-    pub fn forget_unused(&mut self, probe: &Result<Self, String>) {
+    pub fn forget_unused(&mut self, probe: &Result<Self, ComposeError>) {
         if let Ok(probe) = probe {
             let model = probe.model.to_string();
             let used = self.placeholders().into_iter().filter(|(_, placeholder)| model.contains(placeholder));
@@ -127,11 +152,13 @@ impl Config {
 
     /// Describes the unset variables, if there are any.
     pub fn describe_unset(&self) -> Option<String> {
-        let first = self.unset.first()?;
-        Some(format!(
-            "the Compose file uses variables that are not set: {}; set each in .env or in the flow's `env`, or give it a default such as ${{{first}:-}}",
-            self.unset.join(", ")
-        ))
+        self.check_set().err().map(|error| error.to_string())
+    }
+
+    /// Fails if a variable is unset.
+    pub(crate) fn check_set(&self) -> Result<(), ComposeError> {
+        let Some(first) = self.unset.first() else { return Ok(()) };
+        Err(ComposeError::Unset { names: self.unset.clone(), example: first.clone() })
     }
 }
 
@@ -139,8 +166,8 @@ impl Config {
 ///
 /// # Errors
 /// Returns the end of its stderr, where Compose states the cause.
-pub fn check(output: io::Result<Output>) -> Result<Output, String> {
-    let output = output.map_err(|error| format!("cannot run Docker Compose: {error}"))?;
+pub fn check(output: io::Result<Output>) -> Result<Output, ComposeError> {
+    let output = output.map_err(ComposeError::Spawn)?;
     if output.status.success() {
         return Ok(output);
     }
@@ -149,8 +176,8 @@ pub fn check(output: io::Result<Output>) -> Result<Output, String> {
     let lines: Vec<_> =
         stderr.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("time=")).collect();
     match lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join("; ") {
-        cause if cause.is_empty() => Err(format!("Docker Compose failed ({})", output.status)),
-        cause => Err(cause),
+        cause if cause.is_empty() => Err(ComposeError::Exit(output.status)),
+        cause => Err(ComposeError::Stderr(cause)),
     }
 }
 

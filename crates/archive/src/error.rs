@@ -124,7 +124,7 @@ pub enum ArchiveError {
     Troy { file: PathBuf, reason: String },
     /// A flow's Compose project is invalid or cannot be built, or Compose is missing.
     #[error("cannot pack the Compose project of flow '{flow}': {reason}")]
-    Compose { flow: String, reason: String },
+    Compose { flow: String, reason: crate::ProjectError },
     /// The app has no name, and that of its directory does not yield one.
     #[error(
         "cannot name the app after its directory {0}; give that a short name with ASCII letters, set `name` in app.toml, or deploy with --name"

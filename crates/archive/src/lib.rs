@@ -29,6 +29,7 @@ mod probe;
 mod read;
 pub mod registry;
 mod service;
+mod settings_error;
 pub mod site;
 mod sniff;
 pub mod space;
@@ -41,18 +42,18 @@ pub mod window;
 
 pub use app_dir::AppDir;
 pub use app_toml::diagnostics::{key_at as toml_key_at, reword as reword_toml_error};
-pub use app_toml::toml_to_json;
+pub use app_toml::{NonFiniteNumber, toml_to_json};
 pub use backup::ArchiveDir;
 pub use digest::Hashing;
 pub use error::ArchiveError;
 pub use manifest::parse as parse_manifest;
 pub use pack::{
-    Destination, PackOptions, PackPhase, PackProgress, PackReport, TEMP_FILE_PREFIX, is_metadata, pack,
+    Destination, PackOptions, PackPhase, PackProgress, PackReport, ProjectError, TEMP_FILE_PREFIX, is_metadata, pack,
     pack_with_progress,
 };
-pub use probe::{check_address, http_target};
+pub use probe::{ProbeError, check_address, http_target};
 pub use read::{Inspection, Limits, inspect, peek};
 pub use sniff::sniff;
-pub use timetable::{CronSchedule, LocalZone, cron_warnings, is_clock_set};
+pub use timetable::{CronError, CronSchedule, LocalZone, ScheduleError, UnknownTimeZone, cron_warnings, is_clock_set};
 pub use unpack::{Fingerprint, remove, repair, unpack, unpacked_size, verify, verify_except_images};
 pub use watch::workload_digest;

@@ -1,5 +1,6 @@
 //! Parses and validates the manifest, `app.json`.
 
+use crate::settings_error::SettingsError;
 use crate::{ArchiveError, Limits, link, path, service, template};
 use longshore_wire::Digest;
 use longshore_wire::app::{
@@ -92,10 +93,11 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
         }
         check_name("runtime", manifest.runtime_of(flow)).map_err(ArchiveError::ManifestInvalid)?;
         let invalid = |reason: &str| Err(ArchiveError::ManifestInvalid(format!("flow '{name}' {reason}")));
+        let check_source = |source: &String| check_name("instance", source).map_err(SettingsError::Name);
         template::check_names(&flow.settings.env, &flow.settings.files)
             .and_then(|()| check_secrets(&flow.secrets))
             .and_then(|()| service::check(&flow.settings))
-            .and_then(|()| flow.settings.data_from.iter().try_for_each(|source| check_name("instance", source)))
+            .and_then(|()| flow.settings.data_from.iter().try_for_each(check_source))
             .or_else(|reason| invalid(&format!("is invalid: {reason}")))?;
         if let Some(Err(reason)) = flow.settings.site_dir.as_deref().map(str::parse::<SiteDir>) {
             return invalid(&format!("is invalid: {reason}"));
@@ -138,18 +140,16 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
 }
 
 /// Checks that the references to other apps' secrets are well formed, and that templates can tell all secrets apart.
-pub(crate) fn check_secrets(declared: &BTreeSet<String>) -> Result<(), String> {
+pub(crate) fn check_secrets(declared: &BTreeSet<String>) -> Result<(), SettingsError> {
     let mut by_name = HashMap::new();
     for secret in declared {
         if secret.contains('/') {
-            check_declared_secret(secret)?;
+            check_declared_secret(secret).map_err(|rule| SettingsError::Name(rule.to_owned()))?;
         }
         let name = template::secret_name(secret);
         if let Some(other) = by_name.insert(name, secret) {
-            return Err(format!(
-                "the secrets '{other}' and '{secret}' have the same name, so templates would see both as \
-                 `secrets.{name}`; store one of them under another name"
-            ));
+            let (first, second) = (other.clone(), secret.clone());
+            return Err(SettingsError::ConflictingSecrets { first, second, name: name.to_owned() });
         }
     }
     Ok(())

@@ -9,6 +9,7 @@ mod size;
 mod warnings;
 
 pub use collect::is_metadata;
+pub use compose::ProjectError;
 
 use crate::app_toml::{self, APP_TOML, AppToml};
 use crate::troy::{self, Libraries, MAIN_TROY, TROY};
@@ -60,8 +61,11 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    fn destination(&self) -> Result<&Destination, &String> {
-        self.destination.get_or_init(self.find_destination).as_ref()
+    fn destination(&self) -> Result<&Destination, ProjectError> {
+        self.destination
+            .get_or_init(self.find_destination)
+            .as_ref()
+            .map_err(|message| ProjectError::Destination(message.clone()))
     }
 }
 

@@ -180,10 +180,10 @@ impl From<String> for RenderError {
 }
 
 impl Rendered {
-    fn add_port(&mut self, service: &str, text: &str) -> Result<(), String> {
-        let port = parse_port(text)?;
+    fn add_port(&mut self, service: &str, text: &str) -> Result<(), RenderError> {
+        let port = parse_port(text).map_err(|error| error.to_string())?;
         if let Some((other, _)) = self.ports.iter().find(|(_, other)| **other == port) {
-            return Err(format!("the service '{other}' has port {port} too"));
+            return Err(format!("the service '{other}' has port {port} too").into());
         }
         self.ports.insert(service.to_owned(), port);
         Ok(())
@@ -201,7 +201,7 @@ impl<'a> Templates<'a> {
     /// # Errors
     /// Returns the first template error.
     pub fn render(&self, inputs: &Inputs) -> Result<Rendered, TemplateError> {
-        check_names(self.env, self.files).map_err(TemplateError)?;
+        check_names(self.env, self.files).map_err(|error| TemplateError(error.to_string()))?;
         match Syntax::of_level(self.syntax_level) {
             Syntax::Extended => self.render_in(Syntax::Extended, inputs),
             Syntax::Original => self.render_older(inputs),
@@ -232,7 +232,7 @@ impl<'a> Templates<'a> {
                     rendered.probe.insert(source.to_owned(), text);
                     return Ok(());
                 }
-                Template::Port { name, .. } => return Ok(rendered.add_port(name, &text)?),
+                Template::Port { name, .. } => return rendered.add_port(name, &text),
                 Template::Adopt(_) if text.is_empty() => return Ok(()),
                 Template::Adopt(_) => {
                     longshore_wire::adoption::check_project_name(&text)?;

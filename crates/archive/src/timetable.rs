@@ -4,8 +4,8 @@ mod pitfalls;
 mod zones;
 
 pub use pitfalls::cron_warnings;
-pub use zones::LocalZone;
 pub(crate) use zones::find_time_zone;
+pub use zones::{LocalZone, UnknownTimeZone};
 
 use croner::parser::{CronParser, FixedTimeRule, Year};
 use croner::{Cron, JobType};
@@ -31,16 +31,39 @@ pub struct CronSchedule {
     pub(crate) is_local: bool,
 }
 
+/// A schedule that cannot be followed.
+#[derive(Debug, thiserror::Error)]
+pub enum ScheduleError {
+    #[error("cron {0:?}: {1}")]
+    Cron(String, CronError),
+    #[error("time zone {0:?}: {1}")]
+    TimeZone(String, UnknownTimeZone),
+}
+
+/// Why a cron expression is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum CronError {
+    #[error(transparent)]
+    Syntax(croner::errors::CronError),
+    /// A syntax error in an expression that may have been written for another dialect.
+    #[error("{}; of six fields the first is seconds, and there is no field for the year", .0.to_string().trim_end_matches('.'))]
+    SixFields(croner::errors::CronError),
+    #[error("set the time zone with `time_zone`, not in the expression")]
+    HasTimeZone,
+    #[error("the cron expression matches no date")]
+    NoDate,
+}
+
 impl CronSchedule {
     /// Parses a schedule.
     ///
     /// # Errors
-    /// Returns a user-facing message if the cron expression or the time zone is invalid.
-    pub fn new(schedule: &Schedule, local: &LocalZone) -> Result<Self, String> {
-        let cron = parse_cron(&schedule.cron).map_err(|reason| format!("cron {:?}: {reason}", schedule.cron))?;
-        let zone = find_time_zone(&schedule.time_zone, local)
-            .map_err(|reason| format!("time zone {:?}: {reason}", schedule.time_zone))?;
-        Ok(Self { cron, zone, is_local: schedule.time_zone == LOCAL_TIME_ZONE })
+    /// Fails if the cron expression or the time zone is invalid.
+    pub fn new(Schedule { cron, time_zone, .. }: &Schedule, local: &LocalZone) -> Result<Self, ScheduleError> {
+        let cron = parse_cron(cron).map_err(|error| ScheduleError::Cron(cron.clone(), error))?;
+        let zone =
+            find_time_zone(time_zone, local).map_err(|error| ScheduleError::TimeZone(time_zone.clone(), error))?;
+        Ok(Self { cron, zone, is_local: time_zone == LOCAL_TIME_ZONE })
     }
 
     /// Whether the schedule uses the local time zone, and that has changed since the schedule was parsed.
@@ -85,22 +108,19 @@ impl CronSchedule {
     }
 }
 
-/// Parses a cron expression that matches at least one date. An error is a message for the user.
-pub(crate) fn parse_cron(text: &str) -> Result<Cron, String> {
+/// Parses a cron expression that matches at least one date.
+pub(crate) fn parse_cron(text: &str) -> Result<Cron, CronError> {
     // As in Vixie cron, `30 2,14 * * *` specifies fixed times, which DST transitions neither skip nor repeat.
     let parser = CronParser::builder().year(Year::Disallowed).fixed_time_rule(FixedTimeRule::NoWildcard);
     let cron =
         parser.sloppy_ranges(true).build().parse(text).map_err(|error| match text.split_whitespace().count() {
-            _ if text.contains("TZ=") => "set the time zone with `time_zone`, not in the expression".to_owned(),
-            6.. => format!(
-                "{}; of six fields the first is seconds, and there is no field for the year",
-                error.to_string().trim_end_matches('.')
-            ),
-            _ => error.to_string(),
+            _ if text.contains("TZ=") => CronError::HasTimeZone,
+            6.. => CronError::SixFields(error),
+            _ => CronError::Syntax(error),
         })?;
     match cron.find_next_occurrence(&Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC), false) {
         Ok(_) => Ok(cron),
-        Err(_) => Err("the cron expression matches no date".to_owned()),
+        Err(_) => Err(CronError::NoDate),
     }
 }
 

@@ -35,7 +35,7 @@ struct Description {
 pub(crate) fn add_flows(dir: &Path, app: &mut AppToml, warnings: &mut Vec<String>) -> Result<Libraries, ArchiveError> {
     let file = dir.join(MAIN_TROY);
     let failed = |reason| ArchiveError::Troy { file: file.clone(), reason };
-    let Description { flows, libraries, mut topics } = describe(&file).map_err(failed)?;
+    let Description { flows, libraries, mut topics } = describe(&file)?;
     for (name, flow) in &app.flows {
         if app.runtime_of(flow) != TROY {
             if flows.contains_key(name) {
@@ -74,10 +74,16 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml, warnings: &mut Vec<String
 }
 
 /// Runs `longshore-flow describe`. Its stderr is inherited, so warnings and errors reach the user directly.
-fn describe(file: &Path) -> Result<Description, String> {
+fn describe(file: &Path) -> Result<Description, ArchiveError> {
     let sibling = std::env::current_exe().ok().map(|exe| exe.with_file_name(FLOW_BINARY)).filter(|path| path.is_file());
     let mut command = Command::new(sibling.unwrap_or_else(|| FLOW_BINARY.into()));
-    match command.args(["describe", "--"]).arg(file).stdin(Stdio::null()).stderr(Stdio::inherit()).output() {
+    let described = match command
+        .args(["describe", "--"])
+        .arg(file)
+        .stdin(Stdio::null())
+        .stderr(Stdio::inherit())
+        .output()
+    {
         Ok(output) if output.status.success() => serde_json::from_slice(&output.stdout).map_err(|error| {
             format!("cannot parse the output of {FLOW_BINARY} ({error}); install the matching version")
         }),
@@ -86,5 +92,6 @@ fn describe(file: &Path) -> Result<Description, String> {
             "Troy apps need the {FLOW_BINARY} binary, next to this binary or on the PATH; on Linux, install the longshore package, or run `cargo install --locked --path troy` in Longshore's source tree"
         )),
         Err(error) => Err(format!("cannot start {FLOW_BINARY}: {error}")),
-    }
+    };
+    described.map_err(|reason| ArchiveError::Troy { file: file.to_owned(), reason })
 }

@@ -18,6 +18,17 @@ const CONTAINER_APP_DIR: &str = "/longshore/app/";
 /// The extensions of the sources that a Troy flow may use.
 const TROY_EXTENSIONS: [&str; 2] = [".troy", ".tremor"];
 
+/// A path in `app.toml` that names nothing in the app.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PathError {
+    #[error("{0:?} is outside the app; use a path relative to the app's directory, without '..'")]
+    Outside(String),
+    #[error("the path is empty; use \".\" for the whole app")]
+    Empty,
+    #[error("{0:?} is not in the archive; name a file or directory that is packed, without wildcards")]
+    NotPacked(String),
+}
+
 /// Returns a digest of what the tasks of a flow run, apart from their arguments. If two versions of an app have the
 /// same one, changing between them restarts no task. Returns `None` unless the flow exists and declares `watch`.
 pub fn workload_digest(manifest: &Manifest, flow: &str) -> Option<Digest> {
@@ -30,34 +41,29 @@ pub fn workload_digest(manifest: &Manifest, flow: &str) -> Option<Digest> {
 }
 
 /// Converts an item of `watch` to an archive path, which is empty for the whole app.
-pub(crate) fn parse_path(text: &str) -> Result<String, String> {
+pub(crate) fn parse_path(text: &str) -> Result<String, PathError> {
     let parts: Vec<&str> = text.split('/').filter(|part| !part.is_empty() && *part != ".").collect();
     if text.starts_with('/') || parts.contains(&"..") {
-        return Err(format!("{text:?} is outside the app; use a path relative to the app's directory, without '..'"));
+        return Err(PathError::Outside(text.to_owned()));
     }
     if text.is_empty() {
-        return Err("the path is empty; use \".\" for the whole app".to_owned());
+        return Err(PathError::Empty);
     }
     Ok(parts.join("/"))
 }
 
 /// Returns the digest of the `watched` paths and of the files that the flow's settings refer to. `files` must be sorted
-/// by path.
-///
-/// # Errors
-/// Returns a user-facing message if a watched path is not among `files`.
+/// by path. Fails if a watched path is not among them.
 pub(crate) fn digest(
     files: &[FileEntry],
     runtime: &str,
     settings: &TaskSettings,
     watched: &[String],
-) -> Result<Digest, String> {
+) -> Result<Digest, PathError> {
     let mut dependencies = Dependencies::new(files);
     for path in watched {
         if !dependencies.exists(path) {
-            return Err(format!(
-                "{path:?} is not in the archive; name a file or directory that is packed, without wildcards"
-            ));
+            return Err(PathError::NotPacked(path.clone()));
         }
         dependencies.add(path);
     }

@@ -3,7 +3,7 @@
 //! A window opens at each tick of its cron expression, and stays open for its length in elapsed time, also across
 //! midnight or a daylight saving transition. Occurrences that overlap merge.
 
-use crate::timetable::{self, CronSchedule, LocalZone};
+use crate::timetable::{self, CronError, CronSchedule, LocalZone, UnknownTimeZone};
 
 use longshore_wire::deployment::{LOCAL_TIME_ZONE, Window};
 
@@ -22,11 +22,22 @@ pub struct WindowState {
     pub changes_ms: Option<u64>,
 }
 
+/// An invalid maintenance window.
+#[derive(Debug, thiserror::Error)]
+pub enum WindowError {
+    #[error("the window's length must be from 1 second to 31 days")]
+    Length,
+    #[error("the window {0:?} never opens: {1}; for example, \"0 2 * * *\" opens daily at 02:00")]
+    Cron(String, CronError),
+    #[error("the window's time zone {0:?} is invalid: {1}")]
+    TimeZone(String, UnknownTimeZone),
+}
+
 /// Validates a window.
 ///
 /// # Errors
-/// Returns a user-facing message if the window never opens, or its cron expression, length or time zone is invalid.
-pub fn check(window: &Window) -> Result<(), String> {
+/// Fails if the window never opens, or its cron expression, length or time zone is invalid.
+pub fn check(window: &Window) -> Result<(), WindowError> {
     parse(window, &LocalZone::default()).map(drop)
 }
 
@@ -34,7 +45,7 @@ pub fn check(window: &Window) -> Result<(), String> {
 ///
 /// # Errors
 /// As [`check`].
-pub fn state(window: &Window, unix_ms: u64, local: &LocalZone) -> Result<WindowState, String> {
+pub fn state(window: &Window, unix_ms: u64, local: &LocalZone) -> Result<WindowState, WindowError> {
     let openings = parse(window, local)?;
     if !timetable::is_clock_set(unix_ms) {
         return Ok(WindowState { is_open: false, next_open_ms: None, changes_ms: None });
@@ -53,15 +64,13 @@ pub fn second_close_ms(window: &Window, unix_ms: u64, local: &LocalZone) -> Opti
 }
 
 /// Returns the times at which a window opens.
-fn parse(Window { cron, length_ms, time_zone }: &Window, local: &LocalZone) -> Result<CronSchedule, String> {
+fn parse(Window { cron, length_ms, time_zone }: &Window, local: &LocalZone) -> Result<CronSchedule, WindowError> {
     if !(MIN_LENGTH_MS..=MAX_LENGTH_MS).contains(length_ms) {
-        return Err("the window's length must be from 1 second to 31 days".to_owned());
+        return Err(WindowError::Length);
     }
-    let cron = timetable::parse_cron(cron).map_err(|reason| {
-        format!("the window {cron:?} never opens: {reason}; for example, \"0 2 * * *\" opens daily at 02:00")
-    })?;
-    let zone = timetable::find_time_zone(time_zone, local)
-        .map_err(|reason| format!("the window's time zone {time_zone:?} is invalid: {reason}"))?;
+    let cron = timetable::parse_cron(cron).map_err(|error| WindowError::Cron(cron.clone(), error))?;
+    let zone =
+        timetable::find_time_zone(time_zone, local).map_err(|error| WindowError::TimeZone(time_zone.clone(), error))?;
     Ok(CronSchedule { cron, zone, is_local: time_zone == LOCAL_TIME_ZONE })
 }
 
@@ -132,7 +141,7 @@ mod tests {
             (window("0 2 * * *", 32 * 24 * 60, "UTC"), "length"),
             (window("0 2 * * *", 60, "Europe/Berln"), "IANA"),
         ] {
-            let error = check(&invalid).unwrap_err();
+            let error = check(&invalid).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -118,7 +118,7 @@ impl RebootHandler {
         if window.time_zone == LOCAL_TIME_ZONE && !zone.is_known() {
             return Err("the machine has no time zone; name the window's zone instead of `local`".to_owned());
         }
-        let state = window::state(window, now_ms, &zone)?;
+        let state = window::state(window, now_ms, &zone).map_err(|error| error.to_string())?;
         Ok((!state.is_open).then(|| state.next_open_ms.unwrap_or(u64::MAX).saturating_sub(now_ms)))
     }
 }

@@ -174,7 +174,7 @@ impl Runtimes {
             let found = Compose::find();
             let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
             missing.remove(COMPOSE_RUNTIME);
-            missing.extend(found.err().map(|cause| (COMPOSE_RUNTIME.to_owned(), cause)));
+            missing.extend(found.err().map(|cause| (COMPOSE_RUNTIME.to_owned(), cause.to_string())));
         }
     }
 
@@ -185,7 +185,9 @@ impl Runtimes {
             "exec" => Ok(Runtime::Exec),
             "troy" => self.upgrades.troy_runtime().map(|_| Runtime::Troy).ok_or_else(|| NO_TROY_BINARY.to_owned()),
             "docker" => Ok(Runtime::Docker(Engine::detect()?, binary()?)),
-            COMPOSE_RUNTIME => Ok(Runtime::Compose(Engine::detect()?, Compose::find()?)),
+            COMPOSE_RUNTIME => {
+                Ok(Runtime::Compose(Engine::detect()?, Compose::find().map_err(|error| error.to_string())?))
+            }
             _ => Err("there is no such runtime".to_owned()),
         }
     }
@@ -274,5 +276,5 @@ impl Runtimes {
 /// Returns everything that keeps this user from running Compose projects on this machine, as messages. Blocks.
 pub fn compose_obstacles() -> Vec<String> {
     let engine = Engine::detect().and_then(|engine| engine.check_for_projects());
-    engine.err().into_iter().chain(Compose::find().err()).collect()
+    engine.err().into_iter().chain(Compose::find().err().map(|error| error.to_string())).collect()
 }

@@ -211,7 +211,7 @@ fn resolve_args(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<B
             (Value::String(_), toml::Value::Integer(_) | toml::Value::Float(_) | toml::Value::Boolean(_)) => {
                 file.source_text(raw_value).into()
             }
-            (_, value) => toml_to_json(value.clone()).map_err(invalid)?,
+            (_, value) => toml_to_json(value.clone()).map_err(|error| invalid(error.to_string()))?,
         };
         warn(declared.args.get(name).and_then(|default| describe_mistyped(name, &value, default)).as_deref());
         args.insert(name.clone(), value);

@@ -1,7 +1,7 @@
 //! Parses the keys of a flow with the runtime `compose`.
 
 use super::{AppToml, RawFlow, Source};
-use crate::{ArchiveError, watch};
+use crate::ArchiveError;
 use longshore_wire::adoption::{ACCEPT_ALL, check_project_name};
 use longshore_wire::app::{COMPOSE_RUNTIME, Flow};
 use longshore_wire::data::DataPolicy;
@@ -37,14 +37,16 @@ pub(super) struct RawPermissions {
 }
 
 impl RawPermissions {
-    fn parse(&self) -> Result<FilePermissions, String> {
+    fn parse(&self, invalid: &impl Fn(String) -> ArchiveError) -> Result<FilePermissions, ArchiveError> {
         let parse_mode = |text: &str| {
             let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777 && text.len() >= 3);
-            mode.ok_or_else(|| format!("'{text}' is not a mode; use three octal digits, such as \"600\""))
+            mode.ok_or_else(|| invalid(format!("'{text}' is not a mode; use three octal digits, such as \"600\"")))
         };
         let parse_id = |text: &str| {
             let id = text.parse().ok().filter(|id| *id < u32::MAX);
-            id.ok_or_else(|| format!("'{text}' is not an id; the owner is UID or UID:GID, as the container sees them"))
+            id.ok_or_else(|| {
+                invalid(format!("'{text}' is not an id; the owner is UID or UID:GID, as the container sees them"))
+            })
         };
         let mut ids = self.owner.iter().flat_map(|owner| owner.splitn(2, ':')).map(parse_id);
         let (uid, gid) = (ids.next().transpose()?, ids.next().transpose()?);
@@ -140,7 +142,7 @@ impl Source<'_> {
         let mut selected = BTreeMap::new();
         for (name, flow) in flows {
             let RawFlow { pack_images: Some(raw), runtime, .. } = flow.get_ref() else { continue };
-            let error = |reason: &str| self.error_at(raw.span().start, reason.to_owned());
+            let error = |reason: &str| self.error_at(raw.span().start, reason);
             if runtime.as_ref().map_or(app_runtime, |runtime| runtime.get_ref()) != COMPOSE_RUNTIME {
                 return Err(error("`pack_images` needs runtime = \"compose\""));
             }
@@ -156,16 +158,14 @@ impl Source<'_> {
         runtime: &str,
         raw: &RawFlow,
     ) -> Result<BTreeMap<String, FilePermissions>, ArchiveError> {
-        let parse = |path: &str, permissions: &RawPermissions| {
+        let parse = |(path, permissions): (&Spanned<String>, &RawPermissions)| {
+            let invalid = |reason| self.error_at(path.span().start, reason);
             if runtime != COMPOSE_RUNTIME {
-                return Err("`permissions` needs runtime = \"compose\"".to_owned());
+                return Err(invalid("`permissions` needs runtime = \"compose\"".to_owned()));
             }
-            Ok((watch::parse_path(path)?, permissions.parse()?))
+            Ok((self.archive_path(path)?, permissions.parse(&invalid)?))
         };
-        let entries = raw.permissions.iter();
-        entries
-            .map(|(path, it)| parse(path.get_ref(), it).map_err(|why| self.error_at(path.span().start, why)))
-            .collect()
+        raw.permissions.iter().map(parse).collect()
     }
 
     /// Converts a flow's `compose` key to archive paths.
@@ -175,13 +175,8 @@ impl Source<'_> {
     ) -> Result<Vec<String>, ArchiveError> {
         let Some(files) = raw else { return Ok(Vec::new()) };
         if files.get_ref().is_empty() {
-            return Err(
-                self.error_at(files.span().start, "name at least one file, such as \"compose.yaml\"".to_owned())
-            );
+            return Err(self.error_at(files.span().start, "name at least one file, such as \"compose.yaml\""));
         }
-        let parse = |path: &Spanned<String>| {
-            watch::parse_path(path.get_ref()).map_err(|reason| self.error_at(path.span().start, reason))
-        };
-        files.get_ref().iter().map(parse).collect()
+        files.get_ref().iter().map(|path| self.archive_path(path)).collect()
     }
 }

@@ -6,24 +6,24 @@ use longshore_wire::app::{COMPOSE_RUNTIME, Flow, check_name};
 
 impl AppToml {
     pub(super) fn check_data_from(&self) -> Result<(), ArchiveError> {
-        for (name, flow) in &self.flows {
-            self.check_source(name, flow).map_err(|reason| self.file.error_in_flow(name, "data_from", &reason))?;
-        }
-        Ok(())
+        self.flows.iter().try_for_each(|(name, flow)| self.check_source(name, flow))
     }
 
-    fn check_source(&self, name: &str, flow: &Flow) -> Result<(), String> {
+    fn check_source(&self, name: &str, flow: &Flow) -> Result<(), ArchiveError> {
         let Some(source) = flow.settings.data_from.as_deref() else { return Ok(()) };
-        check_name("instance", source)?;
+        let invalid = |reason: &str| self.file.error_in_flow(name, "data_from", reason);
+        check_name("instance", source).map_err(|reason| invalid(&reason))?;
         if self.runtime_of(flow) == COMPOSE_RUNTIME {
-            return Err("a Compose project cannot read other data; give this flow the runtime \"exec\"".to_owned());
+            return Err(invalid("a Compose project cannot read other data; give this flow the runtime \"exec\""));
         }
         if source == name {
-            return Err("a flow has its own data in LONGSHORE_DATA; name another instance of the app".to_owned());
+            return Err(invalid("a flow has its own data in LONGSHORE_DATA; name another instance of the app"));
         }
         let source_of = |name: &&str| self.flows.get(*name)?.settings.data_from.as_deref();
         if std::iter::successors(Some(source), source_of).take(self.flows.len()).any(|next| next == name) {
-            return Err(format!("'{source}' in turn takes data from '{name}', so neither could be placed first"));
+            return Err(invalid(&format!(
+                "'{source}' in turn takes data from '{name}', so neither could be placed first"
+            )));
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ impl AppToml {
             flow.settings.registry_login = flow.settings.registry_login.as_ref().map(shorten);
             flow.settings.registry_logins.values_mut().for_each(|secret| *secret = shorten(secret));
             manifest::check_secrets(&flow.secrets)
-                .map_err(|reason| self.file.error_in_flow(name, "secrets", &reason))?;
+                .map_err(|reason| self.file.error_in_flow(name, "secrets", reason))?;
         }
         Ok(())
     }
@@ -42,7 +42,7 @@ impl Source<'_> {
     ) -> Result<Logins, ArchiveError> {
         let Some(raw) = raw else { return Ok(Logins::default()) };
         let span = raw.span();
-        let invalid = |reason: &str| self.error_at(span.start, reason.to_owned());
+        let invalid = |reason: &str| self.error_at(span.start, reason);
         if runtime != COMPOSE_RUNTIME && image.is_none_or(|image| image.get_ref().starts_with("./")) {
             return Err(invalid("a registry login requires an image from a registry"));
         }

@@ -39,16 +39,16 @@ impl Source<'_> {
     ) -> Result<BTreeMap<String, ServedPort>, ArchiveError> {
         let mut serves = BTreeMap::new();
         for (name, RawServedPort { port, allow }) in raw {
-            let invalid = |reason: String| self.error_at(name.span().start, reason);
+            let invalid = |reason: &str| self.error_at(name.span().start, reason);
             let port = match port {
                 Some(Value::Integer(number)) => number.to_string(),
                 Some(Value::String(text)) => text,
-                Some(_) => return Err(invalid("the port must be a number, or a template in quotes".to_owned())),
-                None => return Err(invalid("port is missing; for example, use port = 5432".to_owned())),
+                Some(_) => return Err(invalid("the port must be a number, or a template in quotes")),
+                None => return Err(invalid("port is missing; for example, use port = 5432")),
             };
             let has_default_rights = allow.is_none();
             let mut served = ServedPort { port, allow: allow.into_iter().flatten().collect() };
-            service::check_served_port(name.get_ref(), &served).map_err(invalid)?;
+            service::check_served_port(name.get_ref(), &served).map_err(|error| invalid(&error.to_string()))?;
             if has_default_rights {
                 served.allow.insert(OWN_APP.to_owned());
             }
@@ -64,12 +64,12 @@ impl Source<'_> {
     ) -> Result<BTreeMap<String, Upstream>, ArchiveError> {
         let mut uses = BTreeMap::new();
         for (name, RawUpstream { service, reach, instance }) in raw {
-            let invalid = |reason: String| self.error_at(name.span().start, reason);
+            let invalid = |reason: &str| self.error_at(name.span().start, reason);
             let service =
-                service.ok_or_else(|| invalid("service is missing; for example, use service = \"shop/sql\"".into()))?;
-            let reach = reach.ok_or_else(|| invalid(format!("reach is missing; {REACH_HINT}")))?;
+                service.ok_or_else(|| invalid("service is missing; for example, use service = \"shop/sql\""))?;
+            let reach = reach.ok_or_else(|| invalid(&format!("reach is missing; {REACH_HINT}")))?;
             let upstream = Upstream { service, reach, instance };
-            service::check_upstream(name.get_ref(), &upstream).map_err(invalid)?;
+            service::check_upstream(name.get_ref(), &upstream).map_err(|error| invalid(&error.to_string()))?;
             uses.insert(name.into_inner(), upstream);
         }
         Ok(uses)
@@ -86,21 +86,21 @@ impl AppToml {
                 }
             }
             service::check_ports_differ(&flow.settings.serves)
-                .map_err(|reason| self.file.error_in_flow(name, "serves", &reason))?;
+                .map_err(|reason| self.file.error_in_flow(name, "serves", reason))?;
         }
         for (name, flow) in &self.flows {
             service::check_variables_differ(&flow.settings.uses)
-                .map_err(|reason| self.file.error_in_flow(name, "uses", &reason))?;
+                .map_err(|reason| self.file.error_in_flow(name, "uses", reason))?;
             for upstream in flow.settings.uses.values() {
-                self.check_own_service(app, upstream)
-                    .map_err(|reason| self.file.error_in_flow(name, "uses", &reason))?;
+                self.check_own_service(app, name, upstream)?;
             }
         }
         Ok(())
     }
 
-    /// If `upstream` is a service of this app, checks that a flow serves it and allows the app.
-    fn check_own_service(&self, app: &str, upstream: &Upstream) -> Result<(), String> {
+    /// If this `upstream` of `flow` is a service of this app, checks that a flow serves it and allows the app.
+    fn check_own_service(&self, app: &str, flow: &str, upstream: &Upstream) -> Result<(), ArchiveError> {
+        let reject = |reason| Err(self.file.error_in_flow(flow, "uses", reason));
         let service = &upstream.service;
         let Some((_, name)) = split_name(service).filter(|(provider, _)| *provider == app) else { return Ok(()) };
         let all_served = || self.flows.values().flat_map(|flow| &flow.settings.serves);
@@ -108,10 +108,10 @@ impl AppToml {
         if matching.is_empty() {
             let known: Vec<&str> = all_served().map(|(served, _)| served.as_str()).collect();
             let advice = if known.is_empty() { "declare it in `serves`".to_owned() } else { suggestion(name, &known) };
-            return Err(format!("no flow of this app serves '{service}'; {advice}"));
+            return reject(format!("no flow of this app serves '{service}'; {advice}"));
         }
         if !matching.iter().any(|port| port.allow.contains(app)) {
-            return Err(format!("'{service}' does not allow its own app; add \"{app}\" to its `allow`"));
+            return reject(format!("'{service}' does not allow its own app; add \"{app}\" to its `allow`"));
         }
         Ok(())
     }

@@ -51,7 +51,7 @@ impl Source<'_> {
         });
         let mut probes = [http, tcp, command.transpose()?].into_iter().flatten();
         let (Some(probe), None) = (probes.next(), probes.next()) else {
-            return Err(self.error_at(flow_offset, "health must set exactly one of http, tcp and command".to_owned()));
+            return Err(self.error_at(flow_offset, "health must set exactly one of http, tcp and command"));
         };
         let count = |count: &i64| u32::try_from(*count).ok().filter(|count| *count > 0);
         Ok(HealthCheck {
@@ -78,15 +78,14 @@ impl Source<'_> {
     ) -> Result<Schedule, ArchiveError> {
         if let Some(policy) = restart.policy.as_ref().filter(|policy| *policy.get_ref() != RestartPolicy::Never) {
             let reason = "a scheduled flow runs once at each scheduled time and is not restarted; remove this line";
-            return Err(self.error_at(policy.span().start, reason.to_owned()));
+            return Err(self.error_at(policy.span().start, reason));
         }
         let cron = self
             .parse_value(raw.cron, "a cron expression", |text| timetable::parse_cron(text).map(|_| text.to_owned()))?;
         let zone = self.parse_value(raw.time_zone, "a time zone", |text| {
             timetable::find_time_zone(text, &crate::LocalZone::default()).map(|_| text.to_owned())
         })?;
-        let missing =
-            || self.error_at(flow_offset, "schedule.cron is missing; for example, use cron = \"0 3 * * *\"".to_owned());
+        let missing = || self.error_at(flow_offset, "schedule.cron is missing; for example, use cron = \"0 3 * * *\"");
         Ok(Schedule {
             cron: cron.ok_or_else(missing)?,
             time_zone: zone.unwrap_or_else(|| "UTC".to_owned()),

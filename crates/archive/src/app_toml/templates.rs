@@ -2,6 +2,7 @@
 
 use super::Source;
 use crate::ArchiveError;
+use crate::settings_error::SettingsError;
 use crate::template::{check_file_name, check_variable_name};
 use std::collections::BTreeMap;
 use toml::{Spanned, Value};
@@ -34,13 +35,13 @@ impl Source<'_> {
     fn table(
         &self,
         raw: RawTable,
-        check_name: fn(&str) -> Result<(), String>,
+        check_name: fn(&str) -> Result<(), SettingsError>,
         convert: fn(Value) -> Result<String, &'static str>,
     ) -> Result<Table, ArchiveError> {
         let entry = |(name, value): (Spanned<String>, Value)| {
-            let invalid = |reason| self.error_at(name.span().start, reason);
-            check_name(name.get_ref()).map_err(invalid)?;
-            Ok((name.get_ref().clone(), convert(value).map_err(|reason| invalid(reason.to_owned()))?))
+            let offset = name.span().start;
+            check_name(name.get_ref()).map_err(|reason| self.error_at(offset, reason))?;
+            Ok((name.into_inner(), convert(value).map_err(|reason| self.error_at(offset, reason))?))
         };
         raw.into_iter().map(entry).collect()
     }

@@ -28,29 +28,29 @@ impl Source<'_> {
         let mut topics = Topics::default();
         for entry in raw {
             let offset = entry.span().start;
-            topics.add(entry.into_inner()).map_err(|reason| self.error_at(offset, reason))?;
+            topics.add(entry.into_inner(), &|reason| self.error_at(offset, reason))?;
         }
         Ok(topics)
     }
 }
 
 impl Topics {
-    fn add(&mut self, entry: Value) -> Result<(), String> {
+    fn add(&mut self, entry: Value, invalid: &impl Fn(String) -> ArchiveError) -> Result<(), ArchiveError> {
         let (name, rights) = match entry {
             Value::String(name) => (name, None),
             table => {
                 let NarrowTopic { name, can } =
-                    table.try_into().map_err(|error| diagnostics::reword(error.message()))?;
+                    table.try_into().map_err(|error| invalid(diagnostics::reword(error.message())))?;
                 (name, Some(can))
             }
         };
-        check_name(&name)?;
+        check_name(&name).map_err(invalid)?;
         let is_repeated = !self.names.insert(name.clone());
         if is_repeated && (rights.is_some() || self.rights.contains_key(&name)) {
-            return Err(format!("topic '{name}' is listed twice; put all its rights into one entry"));
+            return Err(invalid(format!("topic '{name}' is listed twice; put all its rights into one entry")));
         }
         if rights.as_ref().is_some_and(BTreeSet::is_empty) {
-            return Err(format!("`can` of topic '{name}' is empty; list some of append, read and commit"));
+            return Err(invalid(format!("`can` of topic '{name}' is empty; list some of append, read and commit")));
         }
         self.rights.extend(rights.map(|rights| (name, rights)));
         Ok(())

@@ -18,7 +18,7 @@ impl AppToml {
             let own = flow.settings.site_pattern();
             if let Some(link) = own.as_ref().and_then(|pattern| Sites::new(pattern, &files).find_unusable_link()) {
                 let reason = format!("the link '{link}' must lead to a file, because it is in a site directory");
-                return Err(self.file.error_in_flow(name, "site_dir", &reason));
+                return Err(self.file.error_in_flow(name, "site_dir", reason));
             }
             // Each task watches its own site's files instead.
             for pattern in if paths.is_none() { &patterns[..] } else { own.as_slice() } {
@@ -32,7 +32,7 @@ impl AppToml {
             }
             let Some(paths) = paths else { continue };
             let digest = watch::digest(&files, flow.runtime.as_ref().unwrap_or(&self.runtime), &flow.settings, &paths)
-                .map_err(|reason| self.file.error_in_flow(name, "watch", &reason))?;
+                .map_err(|reason| self.file.error_in_flow(name, "watch", reason))?;
             flow.settings.watch_digest = Some(digest);
         }
         Ok(())
@@ -40,18 +40,21 @@ impl AppToml {
 }
 
 impl Source<'_> {
+    /// Converts a path that is relative to the app's directory.
+    pub(super) fn archive_path(&self, path: &Spanned<String>) -> Result<String, ArchiveError> {
+        watch::parse_path(path.get_ref()).map_err(|reason| self.error_at(path.span().start, reason))
+    }
+
     /// Returns the watched archive paths of each flow that declares `watch`.
     pub(super) fn watched_paths(
         &self,
         flows: &BTreeMap<String, Spanned<RawFlow>>,
     ) -> Result<BTreeMap<String, Vec<String>>, ArchiveError> {
-        let parse = |path: &Spanned<String>| {
-            watch::parse_path(path.get_ref()).map_err(|reason| self.error_at(path.span().start, reason))
-        };
         let mut watched = BTreeMap::new();
         for (name, flow) in flows {
             if let Some(paths) = &flow.get_ref().watch {
-                watched.insert(name.clone(), paths.iter().map(parse).collect::<Result<_, _>>()?);
+                let paths = paths.iter().map(|path| self.archive_path(path));
+                watched.insert(name.clone(), paths.collect::<Result<_, _>>()?);
             }
         }
         Ok(watched)

@@ -1,15 +1,18 @@
 //! Checks an app's Compose projects, and packs their images. Only `build` and `pack_images` need a Docker engine.
 
 mod data;
+mod error;
 mod files;
 mod images;
 mod sites;
+
+pub use error::ProjectError;
 
 use super::Session;
 use super::collect::Selection;
 use super::images::Images;
 use crate::app_toml::AppToml;
-use crate::compose::{self, Compose, Config, entries, items};
+use crate::compose::{self, Compose, ComposeError, Config, entries, items};
 use crate::{ArchiveError, registry, watch};
 use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::settings::TaskSettings;
@@ -21,9 +24,6 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
-
-/// For a file such as one with the mount `${CONF:-./conf}:/etc/x:ro`, which Compose 2 splits at the variable's colon.
-const UNINTERPOLATED_ADVICE: &str = "this release of Compose reads the file only with its variables filled in, which workers do; pack with Compose 5, or use the long syntax, such as `source:` and `target:` for a mount";
 
 /// A service stops after those that depend on it, and each has 10 s by default.
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,11 +49,12 @@ pub(super) fn add_projects(
     let mut projects = Projects::default();
     for (name, flow) in app.flows.iter_mut().filter(|(_, flow)| flow.runtime.as_deref() == Some(COMPOSE_RUNTIME)) {
         let failed = |reason| ArchiveError::Compose { flow: name.clone(), reason };
+        let site_failed = |message| failed(ProjectError::Site(message));
         let project = Project::load(selection, app_name, &flow.settings).map_err(failed)?;
         let mut paths = project.packed_paths().map_err(failed)?;
         let (pattern, selected) = (flow.settings.site_pattern(), app.pack_images.get(name));
         let dirs =
-            pattern.iter().map(|it| project.site_dirs(it)).next().transpose().map_err(failed)?.unwrap_or_default();
+            pattern.iter().map(|it| project.site_dirs(it)).next().transpose().map_err(site_failed)?.unwrap_or_default();
         let mut warnings = Vec::new();
         // The sites may have what the app lacks.
         if dirs.is_empty() {
@@ -62,7 +63,7 @@ pub(super) fn add_projects(
         }
         project.check_permissions(&dirs).map_err(failed)?;
         let needs = Needs { images: selected, paths: app.watch.contains_key(name) };
-        let sites = project.check_sites(&dirs, needs).map_err(failed)?;
+        let sites = project.check_sites(&dirs, needs).map_err(site_failed)?;
         paths.extend(sites.paths.iter().filter(|path| selection.root.join(path).exists()).cloned());
         warnings
             .extend(sites.warnings().chain(project.grace_period_warnings(&project)).chain(project.login_warnings()));
@@ -96,7 +97,7 @@ pub(super) fn add_projects(
     Ok(projects)
 }
 
-/// A flow's project. Errors are messages for users.
+/// A flow's project.
 #[derive(Clone)]
 struct Project<'a> {
     compose: Compose,
@@ -116,10 +117,10 @@ struct Project<'a> {
 }
 
 impl<'a> Project<'a> {
-    fn load(selection: &'a Selection, app: &str, settings: &'a TaskSettings) -> Result<Self, String> {
+    fn load(selection: &'a Selection, app: &str, settings: &'a TaskSettings) -> Result<Self, ProjectError> {
         // Compose would look in the parent directories.
         if settings.compose.is_empty() && !compose::has_default_file(&selection.root) {
-            return Err("the app has no compose.yaml; add one, or name the flow's files in `compose`".to_owned());
+            return Err(ProjectError::NoComposeFile);
         }
         let compose = Compose::find()?;
         let dir = settings.compose.first().and_then(|file| Path::new(file).parent()).unwrap_or(Path::new("")).into();
@@ -128,17 +129,17 @@ impl<'a> Project<'a> {
     }
 
     /// Reads the model from the project's files.
-    fn with_model(mut self) -> Result<Self, String> {
+    fn with_model(mut self) -> Result<Self, ProjectError> {
         self.model = match self.config(&["--no-interpolate", "--no-path-resolution"]) {
             Ok(config) => config.model,
-            Err(cause) if self.config(&[]).is_ok() => return Err(format!("{cause}; {UNINTERPOLATED_ADVICE}")),
-            Err(cause) => return Err(cause),
+            Err(cause) if self.config(&[]).is_ok() => return Err(ProjectError::NeedsInterpolation(cause)),
+            Err(cause) => return Err(cause.into()),
         };
         if entries(&self.model["services"]).next().is_none() {
-            return Err("the Compose file has no services".to_owned());
+            return Err(ProjectError::NoServices);
         }
         if let Some((name, _)) = entries(&self.model["services"]).find(|(_, it)| !it["provider"].is_null()) {
-            return Err(format!("service '{name}' {}", compose::PROVIDER_REFUSAL));
+            return Err(ProjectError::Provider(name.clone()));
         }
         Ok(self)
     }
@@ -154,7 +155,7 @@ impl<'a> Project<'a> {
         literal.map(|(name, value)| (name.into(), value.into()))
     }
 
-    fn config(&self, options: &[&str]) -> Result<Config, String> {
+    fn config(&self, options: &[&str]) -> Result<Config, ComposeError> {
         Config::parse(self.config_command().args(options).output())
     }
 
@@ -172,7 +173,7 @@ impl<'a> Project<'a> {
 
     /// Compose checks a model fully only when it interpolates, so do that unless a value depends on the worker.
     /// Returns a warning.
-    fn check_variables(&self) -> Result<Option<String>, String> {
+    fn check_variables(&self) -> Result<Option<String>, ProjectError> {
         let has_templates = self.literal_variables().count() < self.settings.env.len();
         if has_templates || self.reads_worker_file() || self.model.to_string().contains("LONGSHORE_") {
             return Ok(None);
@@ -212,7 +213,7 @@ impl<'a> Project<'a> {
 
     /// Returns the archive paths of the files and directories that the project refers to. Fails if a worker would lack
     /// one.
-    fn packed_paths(&self) -> Result<Vec<String>, String> {
+    fn packed_paths(&self) -> Result<Vec<String>, ProjectError> {
         let mut sources = Vec::new();
         // A user may keep this file from the workers, and set its variables from secrets.
         if self.is_packed(&self.dir.join(".env")) {
@@ -233,20 +234,18 @@ impl<'a> Project<'a> {
                 pattern.dir_of(path).is_some_and(|dir| Some(dir) != self.site && self.root.join(dir).is_dir())
             })
         {
-            return Err(format!(
-                "the project uses '{path}', which only that site gets; a site's file replaces the app's file at the same path, so use that path"
-            ));
+            return Err(ProjectError::PathOfOneSite(path.clone()));
         }
         // A writable bind that is left out starts empty, as if it did not exist here.
         paths.retain(|path| self.is_packed(path.as_ref()) || !self.is_data_dir(path));
         match paths.iter().find(|path| !self.is_packed(path.as_ref())) {
-            Some(path) => Err(format!("the project uses '{path}', which is not packed; add it to `include`")),
+            Some(path) => Err(ProjectError::PathNotPacked(path.clone())),
             None => Ok(paths),
         }
     }
 
     /// Converts a relative path of the model to an archive path.
-    fn archive_path(&self, source: &str) -> Result<String, String> {
+    fn archive_path(&self, source: &str) -> Result<String, ProjectError> {
         let mut dir = self.dir.clone();
         let mut rest = source.trim_start_matches("./");
         while let Some(tail) = rest.strip_prefix("../").or((rest == "..").then_some(""))
@@ -254,9 +253,8 @@ impl<'a> Project<'a> {
         {
             rest = tail;
         }
-        watch::parse_path(&format!("./{}/{rest}", dir.display())).map_err(|_| {
-            format!("'{source}' is outside the app's directory; move it inside, or use an absolute path on the workers")
-        })
+        watch::parse_path(&format!("./{}/{rest}", dir.display()))
+            .map_err(|_| ProjectError::PathOutside(source.to_owned()))
     }
 
     fn grace_periods(&self) -> impl Iterator<Item = (&String, Duration)> {
@@ -285,7 +283,7 @@ impl<'a> Project<'a> {
 }
 
 /// Runs a `compose config` that interpolates, and again if it reports unset variables, to see which of them matter.
-fn interpolate(command: &dyn Fn() -> Result<Command, String>) -> Result<Config, String> {
+fn interpolate(command: &dyn Fn() -> Result<Command, ProjectError>) -> Result<Config, ProjectError> {
     let mut config = Config::parse(command()?.output())?;
     if !config.unset.is_empty() {
         config.forget_unused(&Config::parse(command()?.envs(config.placeholders()).output()));

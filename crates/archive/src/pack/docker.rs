@@ -2,7 +2,7 @@
 
 use super::{Meter, PackPhase, PackProgress};
 use crate::Limits;
-use crate::compose::{check, items};
+use crate::compose::{ComposeError, check, items};
 use crate::image::{ImageError, OWN_ARCHITECTURE, SavedImage, architecture_of};
 use crate::registry::{self, DOCKER_HUB};
 use serde_json::Value;
@@ -12,13 +12,13 @@ use std::process::{Command, Output, Stdio};
 
 /// Continues "cannot pack the image 'NAME': ".
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DockerError {
+pub enum DockerError {
     #[error("cannot run `docker`: {0}")]
     NotInstalled(io::Error),
     #[error("{0}")]
-    Failed(String),
+    Failed(ComposeError),
     #[error("{0}; if it is private, run `docker login`, and to pack this machine's copy, set `pull_policy: missing`")]
-    Pull(String),
+    Pull(ComposeError),
     #[error("it is for {actual}, and not for {wanted}")]
     Platform { actual: String, wanted: String },
     #[error("it is larger than an archive may be, which is {} GiB", Limits::default().max_bytes >> 30)]

@@ -4,6 +4,7 @@ use super::engine::{Context, Engine, Syntax};
 use super::{Inputs, MAX_ENV_BYTES, RenderError, Template, TemplateError, Templates};
 use crate::app_toml::suggestion;
 use crate::path;
+use crate::settings_error::SettingsError;
 use minijinja::Value;
 use minijinja::value::Serde;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,45 +22,37 @@ const ARCHITECTURES: [&str; 10] =
     ["x86_64", "aarch64", "arm", "x86", "riscv64", "powerpc64", "s390x", "loongarch64", "mips", "mips64"];
 
 /// Validates the name of an environment variable in a flow's `env` table. The prefix `LONGSHORE_` is reserved.
-pub(crate) fn check_variable_name(name: &str) -> Result<(), String> {
+pub(crate) fn check_variable_name(name: &str) -> Result<(), SettingsError> {
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
     if !is_word || !name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_') || name.len() > 128 {
-        return Err(
-            "invalid name in `env`: a variable's name must be up to 128 characters A-Z a-z 0-9 _ . - and start with a letter or _".into()
-        );
+        return Err(SettingsError::InvalidVariable);
     }
     if name.starts_with("LONGSHORE_") {
-        return Err(
-            "environment variables that begin with LONGSHORE_ are reserved for the worker; choose another name".into(),
-        );
+        return Err(SettingsError::ReservedVariable);
     }
     Ok(())
 }
 
 /// Checks that a name in a flow's `files` table is a relative path without `.` or `..` components.
-pub(crate) fn check_file_name(name: &str) -> Result<(), String> {
-    path::check(name.as_bytes())
-        .map(drop)
-        .map_err(|_| format!("in `files`, {name:?} is not a relative path without . or .. components"))
+pub(crate) fn check_file_name(name: &str) -> Result<(), SettingsError> {
+    path::check(name.as_bytes()).map(drop).map_err(|_| SettingsError::InvalidFileName(name.to_owned()))
 }
 
 /// Validates the `env` and `files` tables of a manifest or a start command, which need not originate from `app.toml`.
-pub(crate) fn check_names(env: &BTreeMap<String, String>, files: &BTreeMap<String, String>) -> Result<(), String> {
+pub(crate) fn check_names(
+    env: &BTreeMap<String, String>,
+    files: &BTreeMap<String, String>,
+) -> Result<(), SettingsError> {
     if env.len().max(files.len()) > MAX_ENTRIES {
-        return Err(format!(
-            "a flow can have at most {MAX_ENTRIES} variables in `env` and {MAX_ENTRIES} files in `files`"
-        ));
+        return Err(SettingsError::TooManyTemplates(MAX_ENTRIES));
     }
     if env.values().map(String::len).sum::<usize>() > MAX_ENV_BYTES {
-        return Err(format!(
-            "the total size of the environment variables in `env` exceeds {} KiB; use `files` for large values",
-            MAX_ENV_BYTES >> 10
-        ));
+        return Err(SettingsError::EnvTooLarge { kib: MAX_ENV_BYTES >> 10 });
     }
     env.keys().try_for_each(|name| check_variable_name(name))?;
     files.keys().chain(files.values()).try_for_each(|name| check_file_name(name))?;
     match files.keys().flat_map(|name| path::parents(name)).find(|parent| files.contains_key(*parent)) {
-        Some(parent) => Err(format!("in `files`, '{parent}' is both a file and a directory")),
+        Some(parent) => Err(SettingsError::FileAndDir(parent.to_owned())),
         None => Ok(()),
     }
 }
@@ -148,13 +141,7 @@ fn check_template(
     });
     let mut labels = BTreeMap::new();
     for name in names {
-        let result = match secrets_ban {
-            Some(reason) if name.split('.').next() == Some("secrets") => {
-                Err(format!("secrets are not allowed here, because {reason}"))
-            }
-            _ => check_reference(name, &context),
-        };
-        result.map_err(|reason| RenderError { line: Some(line_of_reference(source, name)), reason })?;
+        check_reference(source, name, &context, secrets_ban)?;
         labels.extend(name.strip_prefix("labels.").map(|label| (label, "1")));
     }
     context.insert("labels", Value::from(Serde(labels)));
@@ -183,12 +170,19 @@ pub(crate) fn render_per_architecture(source: &str) -> Vec<String> {
         .unwrap_or_default()
 }
 
-/// Checks that a dotted variable reference exists in the context, and suggests a correction if not.
-fn check_reference(name: &str, context: &BTreeMap<&str, Value>) -> Result<(), String> {
+/// Checks that a dotted variable reference in `source` is allowed and exists, and suggests a correction if not.
+fn check_reference(source: &str, name: &str, context: &Context, secrets_ban: Option<&str>) -> Result<(), RenderError> {
+    let reject = |reason| Err(RenderError { line: Some(line_of_reference(source, name)), reason });
     let mut parts = name.split('.');
     let root = parts.next().unwrap_or_default();
+    if let ("secrets", Some(reason)) = (root, secrets_ban) {
+        return reject(format!("secrets are not allowed here, because {reason}"));
+    }
     let Some(table) = context.get(root) else {
-        return Err(format!("unknown name '{root}'; {}", suggestion(root, &Vec::from_iter(context.keys().copied()))));
+        return reject(format!(
+            "unknown name '{root}'; {}",
+            suggestion(root, &Vec::from_iter(context.keys().copied()))
+        ));
     };
     let Some(key) = parts.next() else { return Ok(()) };
     if root == "labels" {
@@ -199,7 +193,7 @@ fn check_reference(name: &str, context: &BTreeMap<&str, Value>) -> Result<(), St
     if known.contains(&key) {
         return match parts.next() {
             Some(field) if root == "services" && !SERVICE_FIELDS.contains(&field) => {
-                Err(format!("unknown name '{name}'; {}", suggestion(field, &SERVICE_FIELDS)))
+                reject(format!("unknown name '{name}'; {}", suggestion(field, &SERVICE_FIELDS)))
             }
             _ => Ok(()),
         };
@@ -208,9 +202,9 @@ fn check_reference(name: &str, context: &BTreeMap<&str, Value>) -> Result<(), St
     if let Some(full_name) =
         known.iter().find(|name| name.strip_prefix(key).is_some_and(|rest| rest.starts_with(['-', '.'])))
     {
-        return Err(format!("unknown name '{root}.{key}'; write {root}[\"{full_name}\"]"));
+        return reject(format!("unknown name '{root}.{key}'; write {root}[\"{full_name}\"]"));
     }
-    Err(match root {
+    reject(match root {
         "args" => format!("the flow has no argument '{key}'; declare it in `args` or `required.args`"),
         "services" => format!("the flow uses no service under the name '{key}'; declare it in `uses`"),
         "secrets" => format!("the flow has no secret '{key}'; declare it in `secrets`"),

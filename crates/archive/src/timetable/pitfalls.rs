@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn time_zone_in_the_expression_is_rejected_with_the_right_key() {
-        assert!(parse_cron("CRON_TZ=Europe/Berlin 0 3 * * *").unwrap_err().contains("`time_zone`"));
+        assert!(parse_cron("CRON_TZ=Europe/Berlin 0 3 * * *").unwrap_err().to_string().contains("`time_zone`"));
     }
 
     #[test]

@@ -12,6 +12,13 @@ const SETTLED_TIMES: [i64; 2] = [1_577_836_800, 1_593_561_600];
 #[derive(Debug, Clone)]
 pub struct LocalZone(TimeZone);
 
+/// A name that is neither a time zone's nor `local`.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the name is not in the IANA time zone database; expected a name such as \"Europe/Berlin\", or \"{LOCAL_TIME_ZONE}\""
+)]
+pub struct UnknownTimeZone;
+
 impl LocalZone {
     /// Reads this machine's zone.
     pub fn system() -> Self {
@@ -42,13 +49,11 @@ impl Default for LocalZone {
     }
 }
 
-pub(crate) fn find_time_zone(name: &str, local: &LocalZone) -> Result<TimeZone, String> {
+pub(crate) fn find_time_zone(name: &str, local: &LocalZone) -> Result<TimeZone, UnknownTimeZone> {
     if name == LOCAL_TIME_ZONE {
         return Ok(local.rules());
     }
-    newest_rules(name).ok_or_else(|| {
-        format!("the name is not in the IANA time zone database; expected a name such as \"Europe/Berlin\", or \"{LOCAL_TIME_ZONE}\"")
-    })
+    newest_rules(name).ok_or(UnknownTimeZone)
 }
 
 #[cfg(test)]

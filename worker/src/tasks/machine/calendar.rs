@@ -119,7 +119,7 @@ impl Calendar {
             Some(table) => table,
             None => {
                 self.next = None;
-                CronSchedule::new(schedule, zone)?
+                CronSchedule::new(schedule, zone).map_err(|error| error.to_string())?
             }
         };
         if is_clock_set(time) || !table.needs_time_of_day() {

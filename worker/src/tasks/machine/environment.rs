@@ -94,7 +94,9 @@ impl TaskMachine {
     /// Records the state of the worker. Call this before [`TaskMachine::tick`].
     pub(crate) fn observe(&mut self, environment: Environment) {
         let Environment { archives, offline_since, time_zone, unix_ms, window_time_ms } = environment;
-        let window = self.window().map(|window| window::state(window, window_time_ms, &time_zone));
+        let window = self
+            .window()
+            .map(|window| window::state(window, window_time_ms, &time_zone).map_err(|error| error.to_string()));
         let digests = self.startable_specs().map(|spec| spec.digest);
         let missing_archives: BTreeSet<_> = digests.filter(|digest| !archives.contains(digest)).collect();
         let awaited_archive = match self.staged() {

@@ -97,7 +97,7 @@ pub(crate) fn parse_window(
 ) -> Result<Window, Problem> {
     let time_zone = time_zone.or_else(|| Some(replaced?.time_zone.clone()));
     let window = Window { cron, length_ms, time_zone: time_zone.unwrap_or_else(|| DEFAULT_TIME_ZONE.to_owned()) };
-    longshore_archive::window::check(&window).map_err(Problem::invalid)?;
+    longshore_archive::window::check(&window).map_err(|error| Problem::invalid(error.to_string()))?;
     Ok(window)
 }
 

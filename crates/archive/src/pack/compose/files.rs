@@ -1,6 +1,6 @@
 //! Checks the files that a project reads from its app.
 
-use super::Project;
+use super::{Project, ProjectError};
 use crate::compose::{entries, items};
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,22 +17,20 @@ impl Project<'_> {
     }
 
     /// Fails if a service that always starts needs an `env_file` which no worker can have.
-    pub(super) fn check_env_files(&self) -> Result<(), String> {
+    pub(super) fn check_env_files(&self) -> Result<(), ProjectError> {
         for (name, service) in entries(&self.model["services"]).filter(|(_, it)| items(&it["profiles"]).is_empty()) {
             let required =
                 items(&service["env_file"]).iter().filter(|it| it["required"].is_null() || it["required"] == true);
             let mut paths = required.filter_map(|file| self.app_path(file["path"].as_str().or(file.as_str())?));
             if let Some(path) = paths.find(|path| !self.root.join(path).exists()) {
-                return Err(format!(
-                    "service '{name}' needs the env_file '{path}', which the app lacks; add it, empty if `longshore app import` is to fetch each site's values, or set its variables in app.toml and list them under `environment`"
-                ));
+                return Err(ProjectError::MissingEnvFile { service: name.clone(), path });
             }
         }
         Ok(())
     }
 
     /// A file that one of the site directories has may be mounted at that site alone.
-    pub(super) fn check_permissions(&self, site_dirs: &[String]) -> Result<(), String> {
+    pub(super) fn check_permissions(&self, site_dirs: &[String]) -> Result<(), ProjectError> {
         let mounts = || entries(&self.model["services"]).flat_map(|(_, service)| items(&service["volumes"]));
         let has_variable_mount = mounts().any(|mount| mount.to_string().contains('$'));
         let is_mounted = |path: &Path| has_variable_mount || self.mounted_paths().any(|dir| path.starts_with(dir));
@@ -43,9 +41,7 @@ impl Project<'_> {
             let is_of_site = site_dirs.iter().any(|dir| self.root.join(dir).join(path).is_file());
             let is_of_app = self.root.join(path).is_file() && (site.is_some() || is_mounted(path.as_ref()));
             if !is_of_site && !is_of_app && !self.settings.files.contains_key(path) {
-                return Err(format!(
-                    "`permissions` names '{name}', which is neither a file that the project mounts, nor in `files`"
-                ));
+                return Err(ProjectError::UnusedPermissions(name.clone()));
             }
         }
         Ok(())

@@ -1,10 +1,10 @@
 //! Builds a project's images, and pulls those that `pack_images` names.
 
 use super::sites::Sites;
-use super::{Project, interpolate};
+use super::{Project, ProjectError, interpolate};
 use crate::app_toml::PackImages;
 use crate::compose::{self, Config, entries, items};
-use crate::pack::docker::{DockerError, Image};
+use crate::pack::docker::Image;
 use crate::pack::images::Images;
 use crate::pack::{Destination, Session};
 use crate::registry::with_tag;
@@ -27,11 +27,16 @@ pub(super) struct Wanted {
 
 impl Wanted {
     /// Saves the image for its first service, and links the others to it.
-    pub(super) fn add_to(&self, images: &mut Images, flow: &str, session: &mut Session<'_>) -> Result<(), String> {
+    pub(super) fn add_to(
+        &self,
+        images: &mut Images,
+        flow: &str,
+        session: &mut Session<'_>,
+    ) -> Result<(), ProjectError> {
         let path = compose::image_path(flow, &self.services[0]);
         let added =
             self.image.save(session.on_progress).and_then(|it| Ok(images.add(&path, it, session.on_progress)?));
-        added.map_err(|error| cannot_pack(&self.image, &error))?;
+        added.map_err(|error| ProjectError::Image(self.image.name.clone(), error))?;
         for service in &self.services[1..] {
             images.link(&compose::image_path(flow, service), &path);
         }
@@ -42,14 +47,12 @@ impl Wanted {
 impl Project<'_> {
     /// Builds the services that have `build`. Those with the same definition share an image, although Compose gives
     /// each a label of its own.
-    pub(super) fn build(&self) -> Result<Vec<Wanted>, String> {
+    pub(super) fn build(&self) -> Result<Vec<Wanted>, ProjectError> {
         let Some(model) = self.partial_model(|_, service| !service["build"].is_null()) else { return Ok(Vec::new()) };
         // A build by hand has this user's variables too.
         let variables = Vec::from_iter(std::env::vars_os().chain(self.literal_variables()));
         let config = self.interpolate_model(&model, &variables)?;
-        if let Some(unset) = config.describe_unset() {
-            return Err(format!("cannot build: {unset}"));
-        }
+        config.check_set().map_err(ProjectError::BuildVariables)?;
         let mut wanted = BTreeMap::new();
         for (name, service) in entries(&config.model["services"]) {
             let image = service["image"].as_str().map_or_else(|| format!("{}-{name}", self.name), str::to_owned);
@@ -63,7 +66,7 @@ impl Project<'_> {
             command.args(["build", "--"]).args(wanted.values().map(|it| &it.services[0]));
             // stdout is reserved for the caller's output.
             let built = command.stdout(io::stderr()).stderr(io::stderr()).output();
-            compose::check(built).map_err(|cause| format!("cannot build its images: {cause}"))?;
+            compose::check(built).map_err(ProjectError::Build)?;
         }
         Ok(wanted.into_values().collect())
     }
@@ -75,13 +78,13 @@ impl Project<'_> {
         sites: &Sites,
         session: &Session<'_>,
         warnings: &mut Vec<String>,
-    ) -> Result<Vec<Wanted>, String> {
+    ) -> Result<Vec<Wanted>, ProjectError> {
         let all = &self.model["services"];
         if let PackImages::Services(names) = selected
             && let Some(name) = names.iter().find(|it| all[it].is_null() && !sites.services.contains(*it))
         {
-            let known = Vec::from_iter(entries(all).map(|(name, _)| name.as_str())).join(", ");
-            return Err(format!("`pack_images` names '{name}', which is not a service; the project has {known}"));
+            let known = entries(all).map(|(name, _)| name.clone()).collect();
+            return Err(ProjectError::UnknownService { name: name.clone(), known });
         }
         let services = self.services_to_pull(selected)?;
         let of_sites = sites.images.iter().filter(|(key, it)| services[key.rsplit('/').next().unwrap_or(key)] != **it);
@@ -100,7 +103,7 @@ impl Project<'_> {
                 same.services.push(name.clone());
                 continue;
             }
-            let failed = |error| cannot_pack(&image, &error);
+            let failed = |error| ProjectError::Image(image.name.clone(), error);
             let warning = image.pull(policy).map_err(failed)?;
             let reference = Some(image.reference().map_err(failed)?);
             if let Some(same) = wanted.iter_mut().find(|other| other.image == image) {
@@ -115,7 +118,7 @@ impl Project<'_> {
     }
 
     /// Returns the selected services that nobody builds, with the names that a worker would give their images.
-    pub(super) fn services_to_pull(&self, selected: &PackImages) -> Result<Value, String> {
+    pub(super) fn services_to_pull(&self, selected: &PackImages) -> Result<Value, ProjectError> {
         let all = &self.model["services"];
         let is_built = |image: &Value| entries(all).any(|(_, it)| !it["build"].is_null() && it["image"] == *image);
         let Some(model) = self.partial_model(|name, it| selected.contains(name) && !is_built(&it["image"])) else {
@@ -126,12 +129,11 @@ impl Project<'_> {
         let mut config = self.interpolate_model(&model, &variables)?;
         for (name, service) in entries(&config.model["services"]).chain(entries(&model["services"])) {
             if service.to_string().contains(OF_WORKER) {
-                return Err(format!(
-                    "the image of service '{name}' depends on the worker, so it cannot be packed; list the other services in `pack_images`"
-                ));
+                return Err(ProjectError::ImageOfWorker(name.clone()));
             }
         }
-        config.describe_unset().map_or_else(|| Ok(config.model["services"].take()), Err)
+        config.check_set()?;
+        Ok(config.model["services"].take())
     }
 
     /// Warns of the images of hooks and mounts that are no service's own, and so have no file in the archive.
@@ -171,7 +173,7 @@ impl Project<'_> {
         model["services"].is_object().then_some(model)
     }
 
-    fn interpolate_model(&self, model: &Value, variables: &[(OsString, OsString)]) -> Result<Config, String> {
+    fn interpolate_model(&self, model: &Value, variables: &[(OsString, OsString)]) -> Result<Config, ProjectError> {
         interpolate(&|| {
             let mut command = self.command_on(model, variables)?;
             command.args(Config::args(&[]));
@@ -180,13 +182,13 @@ impl Project<'_> {
     }
 
     /// Builds a command that reads `model` from stdin.
-    fn command_on(&self, model: &Value, variables: &[(OsString, OsString)]) -> Result<Command, String> {
+    fn command_on(&self, model: &Value, variables: &[(OsString, OsString)]) -> Result<Command, ProjectError> {
         let write = || {
             let mut file = tempfile::tempfile()?;
             file.write_all(model.to_string().as_bytes())?;
             file.rewind().map(|()| file)
         };
-        let input = write().map_err(|error| format!("cannot write a temporary file: {error}"))?;
+        let input = write().map_err(ProjectError::Temporary)?;
         let mut command = self.compose.project_command(&self.name, &self.root.join(&self.dir), variables);
         command.args(["--project-directory=.", "--file=-"]).stdin(input);
         Ok(command)
@@ -194,17 +196,10 @@ impl Project<'_> {
 }
 
 /// Returns the platform for a service that names none. `None` leaves the choice to Docker.
-fn default_platform(service: &str, destination: &Destination) -> Result<Option<String>, String> {
+fn default_platform(service: &str, destination: &Destination) -> Result<Option<String>, ProjectError> {
     match &Vec::from_iter(destination.architectures.iter().map(|it| format!("linux/{it}")))[..] {
         [] => Ok(std::env::var("DOCKER_DEFAULT_PLATFORM").ok().filter(|platform| !platform.is_empty())),
         [only] => Ok(Some(only.clone())),
-        several => Err(format!(
-            "the workers are {}, and an image is packed for one of them; set `platform` for service '{service}'",
-            several.join(" and ")
-        )),
+        several => Err(ProjectError::SeveralPlatforms { service: service.to_owned(), platforms: several.to_vec() }),
     }
-}
-
-fn cannot_pack(image: &Image, error: &DockerError) -> String {
-    format!("cannot pack the image '{}': {error}", image.name)
 }

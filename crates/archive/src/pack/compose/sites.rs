@@ -156,7 +156,8 @@ impl Project<'_> {
         let check = || -> Result<Sites, String> {
             let files = compose::files_of_site(&root, &self.settings.compose);
             let site = Project { root: root.clone(), site: Some(dir), files, ..self.clone() }.with_model()?;
-            site.check_builds(self).and_then(|()| site.check_env_files())?;
+            site.check_builds(self)?;
+            site.check_env_files()?;
             let paths = site.packed_paths()?.into_iter().collect();
             let warnings = site.check_samples()?.into_iter().chain(site.grace_period_warnings(self));
             let pulled = images.map(|selected| site.services_to_pull(selected)).transpose()?.unwrap_or_default();
@@ -219,6 +220,7 @@ impl Project<'_> {
                 command.envs(unknown.iter().map(|name| (name, sample)));
                 Ok(command)
             })
+            .map_err(String::from)
         };
         match check("1").or_else(|first| check("/a").map_err(|second| (first == second).then_some(first))) {
             Ok(config) => Ok(config.describe_unset()),

@@ -34,7 +34,7 @@ impl Project {
             let output = timeout(CONFIG_TIMEOUT, run(command, String::new())).await;
             Config::parse(output.unwrap_or_else(|elapsed| Err(elapsed.into())))
         };
-        let mut config = print_model(Vec::new()).await.map_err(ProjectError::Compose)?;
+        let mut config = print_model(Vec::new()).await.map_err(|error| ProjectError::Compose(error.to_string()))?;
         if !config.unset.is_empty() {
             config.forget_unused(&print_model(config.placeholders()).await);
             // Compose takes what follows a `$` in a rendered `env_file` for a name, but it may be part of a secret.
@@ -54,7 +54,7 @@ impl Project {
         // Unlike the option, this variable is ignored by releases that lack it.
         command.env("COMPOSE_PROGRESS", "quiet").env(RUN_ID_VAR, &plan.id);
         let input = serde_json::to_string(model).expect("a model has only strings as keys");
-        check(run(command, input).await).map(drop).map_err(ProjectError::Compose)
+        check(run(command, input).await).map(drop).map_err(|error| ProjectError::Compose(error.to_string()))
     }
 
     /// Returns the directory of the first file, relative to the app.

@@ -97,7 +97,7 @@ async fn with_timeout<T>(timeout_ms: u64, attempt: impl Future<Output = ProbeRes
 
 async fn connect(address: &str) -> ProbeResult<TcpStream> {
     if let Err(reason) = check_address(address) {
-        return Ok(Err(reason));
+        return Ok(Err(reason.to_string()));
     }
     match TcpStream::connect(address).await {
         Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM)) => {
@@ -112,7 +112,7 @@ async fn connect(address: &str) -> ProbeResult<TcpStream> {
 async fn get(url: &str) -> ProbeResult {
     let (uri, address) = match http_target(url) {
         Ok(target) => target,
-        Err(reason) => return Ok(Err(reason)),
+        Err(reason) => return Ok(Err(reason.to_string())),
     };
     let request =
         Request::get(format!("{}{}", uri.path(), uri.query().map(|query| format!("?{query}")).unwrap_or_default()))
