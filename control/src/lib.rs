@@ -42,7 +42,7 @@ mod workers;
 pub use api::ApiError;
 pub use consensus::GroupError;
 pub use lifecycle::StopReason;
-pub use login::Providers as LoginProviders;
+pub use login::{IssuerError, Providers as LoginProviders, SectionError as LoginSectionError};
 /// `FEATURE_LEVEL` is the highest feature level that this binary supports.
 pub use longshore_state::LEVEL as FEATURE_LEVEL;
 pub use node::{ControlNode, StartError};

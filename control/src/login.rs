@@ -15,6 +15,7 @@ mod issuer;
 mod rules;
 mod signature;
 
+pub use issuer::IssuerError;
 pub(crate) use rules::{Grant, account_name};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
@@ -48,20 +49,32 @@ pub(crate) struct Provider {
     issuer: Arc<Issuer>,
 }
 
+/// An invalid key of a `[[login]]` section.
+#[derive(Debug, thiserror::Error)]
+#[error("[[login]] '{provider}': {key}: {reason}")]
+pub struct SectionError {
+    provider: String,
+    key: String,
+    reason: String,
+}
+
+impl SectionError {
+    fn new(section: &Login, key: &str, reason: impl Into<String>) -> Self {
+        Self { provider: section.name.clone(), key: key.to_owned(), reason: reason.into() }
+    }
+}
+
 impl Providers {
     /// Prepares the providers, without contacting them.
     ///
     /// # Errors
     /// Fails for an invalid issuer or selector, or a client secret that cannot be read.
-    pub fn new(configs: &[Login], dial: &DialOptions) -> Result<Self, String> {
-        let provider = |config: &Login| {
-            Provider::new(config, dial).map_err(|reason| format!("[[login]] '{}': {reason}", config.name))
-        };
-        configs.iter().map(provider).collect::<Result<_, _>>().map(Self)
+    pub fn new(configs: &[Login], dial: &DialOptions) -> Result<Self, SectionError> {
+        configs.iter().map(|config| Provider::new(config, dial)).collect::<Result<_, _>>().map(Self)
     }
 
     /// Fetches each provider's endpoints and keys. Returns how many keys it has, or why that failed.
-    pub async fn check(&self) -> Vec<Result<usize, String>> {
+    pub async fn check(&self) -> Vec<Result<usize, IssuerError>> {
         join_all(self.0.iter().map(async |provider| Ok(provider.issuer.fetch().await?.keys.len()))).await
     }
 
@@ -96,7 +109,7 @@ impl fmt::Debug for Providers {
 }
 
 impl Provider {
-    fn new(config: &Login, dial: &DialOptions) -> Result<Self, String> {
+    fn new(config: &Login, dial: &DialOptions) -> Result<Self, SectionError> {
         let client_secret = config.client_secret_file.as_ref().map(|path| match longshore_input::read_text(path) {
             Ok(text) if longshore_input::trim(&text).is_empty() => Err(format!("{} is empty", path.display())),
             Ok(text) => Ok(longshore_input::trim(&text).to_owned()),
@@ -104,9 +117,13 @@ impl Provider {
         });
         Ok(Self {
             config: config.clone(),
-            client_secret: client_secret.transpose().map_err(|reason| format!("client_secret_file: {reason}"))?,
-            rules: config.rules.iter().map(Rule::new).collect::<Result<_, _>>()?,
-            issuer: Arc::new(Issuer::new(&config.issuer, dial).map_err(|reason| format!("issuer: {reason}"))?),
+            client_secret: client_secret
+                .transpose()
+                .map_err(|why| SectionError::new(config, "client_secret_file", why))?,
+            rules: config.rules.iter().map(|rule| Rule::new(config, rule)).collect::<Result<_, _>>()?,
+            issuer: Arc::new(
+                Issuer::new(&config.issuer, dial).map_err(|why| SectionError::new(config, "issuer", why))?,
+            ),
         })
     }
 

@@ -13,8 +13,9 @@ pub(crate) use message::Message;
 pub(crate) use post::{PostError, post};
 
 use longshore_http::client::Url;
+use longshore_wire::{Code, Failure};
 
 /// Parses a webhook's URL. The error does not quote it.
-pub(crate) fn parse_url(text: &str) -> Result<Url, String> {
-    Url::parse(text).map_err(|reason| format!("url: {reason}"))
+pub(crate) fn parse_url(text: &str) -> Result<Url, Failure> {
+    Url::parse(text).map_err(|reason| Failure::new(Code::Invalid, format!("url: {reason}")))
 }

@@ -142,7 +142,7 @@ pub(crate) fn control_options(
 pub(crate) fn login_providers(config: &Config) -> anyhow::Result<LoginProviders> {
     // A worker on the same machine reads the same `conf.d`.
     let logins = if config.has_role(Role::Control) { config.login.as_slice() } else { &[] };
-    Ok(LoginProviders::new(logins, &outbound_options(config)?).map_err(CliError::usage)?)
+    Ok(LoginProviders::new(logins, &outbound_options(config)?).map_err(|error| CliError::usage(error.to_string()))?)
 }
 
 /// Returns the snapshot schedule, if a snapshot directory is configured.

@@ -1,7 +1,7 @@
 //! The authorization code flow with PKCE (RFC 7636). The client keeps the code verifier, and the challenge and the
 //! nonce are derived from it.
 
-use super::issuer::{Documents, Metadata};
+use super::issuer::{Documents, IssuerError, Metadata};
 use super::{Claims, Grant, Provider, id_token, random_text, refusal, rules};
 use axum::http::{Request, header};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine as _};
@@ -19,7 +19,7 @@ impl Provider {
         let documents = self.interactive_documents().await?;
         let endpoint = documents.metadata.authorization_endpoint.as_deref().unwrap_or_default();
         // A browser opens it, so it must not be `javascript:` or `file:`.
-        let insecure = |reason| self.issuer.unavailable(&format!("authorization_endpoint: {reason}"));
+        let insecure = |reason| self.issuer.unavailable(format!("authorization_endpoint: {reason}"));
         self.issuer.secure_url(endpoint).map_err(insecure)?;
         let (state, code_verifier) = (random_text(), random_text());
         let query = encode_form(&[
@@ -58,23 +58,23 @@ impl Provider {
             user_info = self.user_info(endpoint, &access_token, &claims).await;
         }
         if let Err(error) = &user_info {
-            tracing::warn!(issuer = self.issuer.id, error, "using only the claims of the ID token");
+            tracing::warn!(issuer = self.issuer.id, error = error.to_string(), "using only the claims of the ID token");
         }
         let grant = rules::apply(&self.config.name, &self.rules, claims, user_info.clone().unwrap_or_default())?;
         match user_info {
             Err(error) if may_be_unverified && grant.rule.required("email").is_some() => {
-                Err(self.issuer.unavailable(&format!("cannot ask UserInfo about the address: {error}")))
+                Err(self.issuer.unavailable(format!("cannot ask UserInfo about the address: {error}")))
             }
             _ => Ok(grant),
         }
     }
 
     /// Fetches the further claims of the person that `verified` describes.
-    async fn user_info(&self, endpoint: &str, access_token: &str, verified: &Claims) -> Result<Claims, String> {
+    async fn user_info(&self, endpoint: &str, access_token: &str, verified: &Claims) -> Result<Claims, IssuerError> {
         let request = Request::builder().header(header::AUTHORIZATION, format!("Bearer {access_token}"));
         match self.issuer.get(endpoint, request).await? {
             Value::Object(claims) if claims.get("sub") == verified.get("sub") => Ok(claims),
-            _ => Err("UserInfo describes another subject".to_owned()),
+            _ => Err(IssuerError::OtherSubject),
         }
     }
 
@@ -136,7 +136,7 @@ impl Provider {
                 let description = response["error_description"].as_str().unwrap_or("no description");
                 Err(refusal(format!("the identity provider refused the login: {error:.64} ({description:.300})")))
             }
-            _ => Err(self.issuer.unavailable(&format!("it sent no ID token: {}", describe_status(status)))),
+            _ => Err(self.issuer.unavailable(format!("it sent no ID token: {}", describe_status(status)))),
         }
     }
 }

@@ -9,6 +9,7 @@ use longshore_util::token_bucket::{Limit, TokenBucket};
 use longshore_wire::{Code, Failure};
 use serde::Deserialize;
 use serde_json::Value;
+use std::fmt::Display;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -46,6 +47,26 @@ pub(super) struct Documents {
     fetched_at: Instant,
 }
 
+/// Why an identity provider cannot be used. What the provider has sent is shortened.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum IssuerError {
+    /// A request has failed, or its response is invalid.
+    #[error("{url:.200}: {reason}")]
+    Request { url: String, reason: String },
+    #[error("it calls itself '{0:.200}', and `issuer` must be exactly that")]
+    OtherIssuer(String),
+    #[error("{jwks_uri:.200} has no RSA, P-256, P-384 or Ed25519 key for signatures")]
+    NoKeys { jwks_uri: String },
+    #[error("UserInfo describes another subject")]
+    OtherSubject,
+}
+
+impl IssuerError {
+    fn request(url: &str, reason: impl Display) -> Self {
+        Self::Request { url: url.to_owned(), reason: reason.to_string() }
+    }
+}
+
 /// The client of one identity provider.
 pub(super) struct Issuer {
     /// The `iss` of its tokens.
@@ -67,9 +88,9 @@ struct Fetches {
 }
 
 impl Issuer {
-    pub(super) fn new(id: &str, dial: &DialOptions) -> Result<Self, String> {
+    pub(super) fn new(id: &str, dial: &DialOptions) -> Result<Self, &'static str> {
         if id.contains(['?', '#']) || id.contains("/.well-known/") {
-            return Err("must be the `iss` of the ID tokens, without a query or /.well-known/…".to_owned());
+            return Err("must be the `iss` of the ID tokens, without a query or /.well-known/…");
         }
         let issuer = Self {
             id: id.to_owned(),
@@ -84,10 +105,10 @@ impl Issuer {
     }
 
     /// Parses an address of the provider, and rejects one that could be read or changed on the way.
-    pub(super) fn secure_url(&self, text: &str) -> Result<Url, String> {
+    pub(super) fn secure_url(&self, text: &str) -> Result<Url, &'static str> {
         let url = Url::parse(text)?;
         let is_secure = url.is_tls || (self.is_local && url.is_loopback());
-        if is_secure { Ok(url) } else { Err("must use https; http is allowed only on this machine".to_owned()) }
+        if is_secure { Ok(url) } else { Err("must use https; http is allowed only on this machine") }
     }
 
     /// Returns the cached documents if they are fresh and `suffice`. Otherwise it fetches them first, if the limit
@@ -120,7 +141,7 @@ impl Issuer {
             let has_just_ended = fetches.last.as_ref().is_some_and(|(ended_at, _)| *ended_at > asked_at);
             if !has_just_ended && fetches.budget.try_take(FETCH_LIMIT, Instant::now()) {
                 let store = |documents| *self.cache.lock().unwrap_or_else(PoisonError::into_inner) = Some(documents);
-                let error = self.fetch().await.map(Arc::new).map(store).err();
+                let error = self.fetch().await.map(Arc::new).map(store).err().map(|error| error.to_string());
                 if let Some(error) = &error {
                     tracing::warn!(issuer = self.id, error, "cannot fetch the keys of an identity provider");
                 }
@@ -132,28 +153,28 @@ impl Issuer {
     }
 
     /// Fetches the discovery document and the keys.
-    pub(super) async fn fetch(&self) -> Result<Documents, String> {
+    pub(super) async fn fetch(&self) -> Result<Documents, IssuerError> {
         let url = format!("{}/.well-known/openid-configuration", self.id.trim_end_matches('/'));
         let metadata = Metadata::deserialize(self.get(&url, Request::builder()).await?)
-            .map_err(|error| format!("{url}: {error}"))?;
+            .map_err(|error| IssuerError::request(&url, error))?;
         if metadata.issuer != self.id {
-            return Err(format!("it calls itself '{:.200}', and `issuer` must be exactly that", metadata.issuer));
+            return Err(IssuerError::OtherIssuer(metadata.issuer));
         }
         let key_set = self.get(&metadata.jwks_uri, Request::builder()).await?;
         // A set may also have keys for encryption, and of types that are not supported.
         let keys = Vec::from_iter(key_set["keys"].as_array().into_iter().flatten().filter_map(Key::parse));
         if keys.is_empty() {
-            return Err(format!("{:.200} has no RSA, P-256, P-384 or Ed25519 key for signatures", metadata.jwks_uri));
+            return Err(IssuerError::NoKeys { jwks_uri: metadata.jwks_uri });
         }
         Ok(Documents { metadata, keys, fetched_at: Instant::now() })
     }
 
-    pub(super) async fn get(&self, url: &str, request: request::Builder) -> Result<Value, String> {
+    pub(super) async fn get(&self, url: &str, request: request::Builder) -> Result<Value, IssuerError> {
         let parsed = match self.send(url, request, Vec::new()).await? {
             (StatusCode::OK, body) => serde_json::from_slice(&body).map_err(|error| format!("not JSON: {error}")),
             (status, _) => Err(client::describe_status(status)),
         };
-        parsed.map_err(|reason| format!("{url:.200}: {reason}"))
+        parsed.map_err(|reason| IssuerError::request(url, reason))
     }
 
     /// Sends a request that an unauthenticated caller has asked for.
@@ -165,10 +186,15 @@ impl Issuer {
     ) -> Result<(StatusCode, Bytes), Failure> {
         let busy = |_| Failure::new(Code::Busy, "too many logins are in progress; try again");
         let _permit = self.posts.try_acquire().map_err(busy)?;
-        self.send(url, request.method("POST"), body.into_bytes()).await.map_err(|reason| self.unavailable(&reason))
+        self.send(url, request.method("POST"), body.into_bytes()).await.map_err(|reason| self.unavailable(reason))
     }
 
-    async fn send(&self, url: &str, request: request::Builder, body: Vec<u8>) -> Result<(StatusCode, Bytes), String> {
+    async fn send(
+        &self,
+        url: &str,
+        request: request::Builder,
+        body: Vec<u8>,
+    ) -> Result<(StatusCode, Bytes), IssuerError> {
         let exchange = Box::pin(async {
             let url = self.secure_url(url)?;
             let dial =
@@ -178,10 +204,10 @@ impl Issuer {
         });
         let timed_out = |_| Err(format!("no response within {REQUEST_TIMEOUT:?}"));
         let result = timeout(REQUEST_TIMEOUT, exchange).await.unwrap_or_else(timed_out);
-        result.map_err(|reason: String| format!("{url:.200}: {reason}"))
+        result.map_err(|reason: String| IssuerError::request(url, reason))
     }
 
-    pub(super) fn unavailable(&self, reason: &str) -> Failure {
+    pub(super) fn unavailable(&self, reason: impl Display) -> Failure {
         Failure::new(Code::Unavailable, format!("cannot use the identity provider {}: {reason}", self.id))
     }
 }

@@ -1,6 +1,6 @@
 //! Maps the claims of a verified ID token to a scope, a selector and a name.
 
-use super::{Claims, id_token};
+use super::{Claims, SectionError, id_token};
 use longshore_config::{LoginRule, LoginScope};
 use longshore_state::{IdToken, Login, Scope, Selector};
 use longshore_transport::LogLimit;
@@ -41,10 +41,11 @@ pub(crate) struct Grant {
 }
 
 impl Rule {
-    pub(super) fn new(config: &LoginRule) -> Result<Self, String> {
+    pub(super) fn new(section: &longshore_config::Login, config: &LoginRule) -> Result<Self, SectionError> {
+        let invalid = |key: &str, reason: &str| SectionError::new(section, key, reason);
         let scope = match config.scope {
             LoginScope::Metrics if config.selector.is_some() => {
-                return Err("where: a rule with the scope metrics cannot have a selector".to_owned());
+                return Err(invalid("where", "a rule with the scope metrics cannot have a selector"));
             }
             LoginScope::Metrics => Scope::Metrics,
             LoginScope::Forward => Scope::Forward,
@@ -53,16 +54,14 @@ impl Rule {
             LoginScope::Admin => Scope::Admin,
         };
         if let Some((name, _)) = config.claims.iter().find(|(_, value)| value.to_text().starts_with("*@")) {
-            return Err(format!(
-                "claims.{name}: a value is no pattern; to admit a whole company, use the claim `hd` (Google), `tid` \
-                 (Entra) or `groups`"
-            ));
+            let reason = "a value is no pattern; to admit a whole company, use the claim `hd` (Google), `tid` (Entra) or `groups`";
+            return Err(invalid(&format!("claims.{name}"), reason));
         }
         let selector = config.selector.as_deref().map(Selector::parse_trusted).transpose();
         Ok(Self {
             claims: config.claims.iter().map(|(name, value)| (name.clone(), value.to_text())).collect(),
             scope,
-            selector: selector.map_err(|failure| format!("where: {}", failure.message))?.map(|it| it.to_string()),
+            selector: selector.map_err(|failure| invalid("where", &failure.message))?.map(|it| it.to_string()),
             lifetime: config.expires,
         })
     }

@@ -2,7 +2,7 @@
 
 use super::{Peers, lock, run_supervised};
 use longshore_spawn::JoinSet;
-use longshore_transport::{Backoff, DialAttempt, DialRace, client_handshake};
+use longshore_transport::{Backoff, DialAttempt, DialError, DialRace, HandshakeError, client_handshake};
 use longshore_wire::handshake::RejectCode;
 use longshore_wire::{ClusterUri, Code, Endpoint, Failure, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +27,17 @@ const DISCOVERY_LINGER: Duration = Duration::from_millis(250);
 const MAX_ENDPOINTS: usize = 256;
 /// How long discovery waits for the first response. This is longer than any dial and handshake.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Why an endpoint has not led to the wanted control node.
+#[derive(Debug, thiserror::Error)]
+enum AttemptError {
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error("{0}: {1}")]
+    Handshake(Endpoint, Box<HandshakeError>),
+    #[error("a different control node ({1}) responded at {0}")]
+    OtherNode(Endpoint, NodeId),
+}
 
 /// Runs one redial loop for each known node.
 pub(super) async fn dial_known_nodes(peers: Peers) {
@@ -153,7 +164,7 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
     }
     endpoints.retain(|endpoint| match connected_node_at(peers, endpoint) {
         Some(found) if found != node => {
-            failures.insert(format!("a different control node ({found}) responded at {endpoint}"));
+            failures.insert(AttemptError::OtherNode(endpoint.clone(), found).to_string());
             false
         }
         _ => true,
@@ -161,11 +172,12 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
     let mut race = DialRace::new(endpoints, &peers.0.options.dial);
     while let Some(dialed) = race.next().await {
         let endpoint = dialed.endpoint.clone();
-        failures.insert(match authenticate(peers, dialed, Some(node)).await {
+        let error = match authenticate(peers, dialed, Some(node)).await {
             Ok(found) if found == node => return Ok(()),
-            Ok(found) => format!("a different control node ({found}) responded at {endpoint}"),
+            Ok(found) => AttemptError::OtherNode(endpoint, found),
             Err(error) => error,
-        });
+        };
+        failures.insert(error.to_string());
     }
     if failures.is_empty() {
         return Err("cannot dial the control node: it has no registered address".to_owned());
@@ -226,7 +238,7 @@ async fn dial_endpoint(guard: DialGuard, report: mpsc::Sender<Result<NodeId, Str
         let Some(dialed) = routes.next().await else { break Err(failures.join("; ")) };
         match authenticate(peers, dialed, None).await {
             Ok(node) => break Ok(node),
-            Err(failure) => failures.push(failure),
+            Err(failure) => failures.push(failure.to_string()),
         }
     };
     drop(guard);
@@ -255,16 +267,16 @@ fn connected_node_at(peers: &Peers, endpoint: &Endpoint) -> Option<NodeId> {
 }
 
 /// Runs the handshake on a new connection and starts the session. Returns the responding node, which may be this one.
-async fn authenticate(peers: &Peers, dialed: DialAttempt, expected: Option<NodeId>) -> Result<NodeId, String> {
+async fn authenticate(peers: &Peers, dialed: DialAttempt, expected: Option<NodeId>) -> Result<NodeId, AttemptError> {
     let options = &peers.0.options;
     let endpoint = dialed.endpoint;
-    let link = dialed.result.map_err(|error| error.to_string())?;
+    let link = dialed.result?;
     let authenticated = match client_handshake(link, &options.me, &options.keyring).await {
         Ok(authenticated) => Some(authenticated),
         Err(error) if error.code() == Some(RejectCode::SelfDialed) => None,
         Err(error) => {
             peers.0.record_rejection(&error);
-            return Err(format!("{endpoint}: {error}"));
+            return Err(AttemptError::Handshake(endpoint, Box::new(error)));
         }
     };
     let node = authenticated.as_ref().map_or(options.me.node, |authenticated| authenticated.peer.node);

@@ -82,7 +82,7 @@ impl WorkerDialer {
                     return Ok(peer);
                 }
                 Err(error) => {
-                    code = Code::Unauthenticated;
+                    code = error.code;
                     failures.insert(format!("{}: {error}", attempt.endpoint));
                 }
             }
@@ -90,12 +90,13 @@ impl WorkerDialer {
         Err(Failure::new(code, failures.into_iter().collect::<Vec<_>>().join("; ")))
     }
 
-    async fn authenticate(&self, link: Link, expected: Option<NodeId>) -> Result<AuthenticatedLink, String> {
-        let authenticated =
-            server_handshake(link, &self.acceptor.me, &*self.acceptor).await.map_err(|error| error.to_string())?;
+    async fn authenticate(&self, link: Link, expected: Option<NodeId>) -> Result<AuthenticatedLink, Failure> {
+        let rejected = |reason: String| Failure::new(Code::Unauthenticated, reason);
+        let handshake = server_handshake(link, &self.acceptor.me, &*self.acceptor).await;
+        let authenticated = handshake.map_err(|error| rejected(error.to_string()))?;
         let Peer { node, role, .. } = authenticated.peer;
         if role != Role::Worker || expected.is_some_and(|expected| expected != node) {
-            return Err(format!("found {role} node {node} at this address instead of the expected worker"));
+            return Err(rejected(format!("found {role} node {node} at this address instead of the expected worker")));
         }
         Ok(authenticated)
     }

@@ -46,13 +46,13 @@ pub(crate) async fn post(
 ) -> Result<StatusCode, PostError> {
     let attempt = async {
         let target = unseal(keys, target).await.map_err(PostError::without_response)?;
-        let url = parse_url(&target.url).map_err(PostError::without_response)?;
+        let url = parse_url(&target.url).map_err(|failure| PostError::without_response(failure.message))?;
         if message.must_be_split(Service::of(&url)) {
             let reason = "the message exceeds the size limit of Teams, and is being split".to_owned();
             return Err(PostError { reason, status: Some(StatusCode::PAYLOAD_TOO_LARGE), retry_after: None });
         }
-        let response = send_request(options, &url, &target.key, message).await;
-        check_response(Service::of(&url), response.map_err(PostError::without_response)?).await
+        let response = send_request(options, &url, &target.key, message).await?;
+        check_response(Service::of(&url), response).await
     };
     let timed_out = |_| PostError::without_response(format!("no response within {ATTEMPT_TIMEOUT:?}"));
     timeout(ATTEMPT_TIMEOUT, attempt).await.map_err(timed_out)?
@@ -82,7 +82,7 @@ async fn unseal(keys: &SecretKeys, target: &StoredTarget) -> Result<WebhookTarge
     keys.unseal(sealed).and_then(|plain| decode(&plain).ok()).ok_or(missing_key)
 }
 
-async fn send_request(options: &DialOptions, url: &Url, key: &[u8], message: &Message) -> Result<Response, String> {
+async fn send_request(options: &DialOptions, url: &Url, key: &[u8], message: &Message) -> Result<Response, PostError> {
     let timestamp = now_ms() / 1000;
     let body = message.body(Service::of(url));
     let request = Request::builder()
@@ -91,7 +91,7 @@ async fn send_request(options: &DialOptions, url: &Url, key: &[u8], message: &Me
         .header("webhook-id", &message.id)
         .header("webhook-timestamp", timestamp)
         .header("webhook-signature", signature(key, &message.id, timestamp, &body));
-    client::send(options, url, request, body).await
+    client::send(options, url, request, body).await.map_err(PostError::without_response)
 }
 
 /// Returns the status of a response, or the error that it stands for.

@@ -30,7 +30,7 @@ pub(super) async fn check(config: &Config) -> anyhow::Result<Vec<IssuerReport>> 
         name: login.name.clone(),
         issuer: login.issuer.clone(),
         ok: result.is_ok(),
-        detail: result.map_or_else(|error| error, |keys| format_count(keys, "key")),
+        detail: result.map_or_else(|error| error.to_string(), |keys| format_count(keys, "key")),
     });
     Ok(reports.collect())
 }

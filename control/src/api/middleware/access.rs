@@ -240,7 +240,7 @@ fn authorize(
         caller: name.to_owned(),
         failure: Failure::new(code, reason),
     };
-    let reject_page = |reason: String| reject("web page", Code::Forbidden, reason);
+    let reject_page = |failure| Rejection { caller: "web page".to_owned(), failure };
     check_origin(headers).map_err(reject_page)?;
     if auth_mode == AuthMode::FilePermissions {
         let is_control_node_name = |name: &str| {

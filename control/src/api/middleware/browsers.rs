@@ -10,6 +10,7 @@
 
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, header};
+use longshore_wire::{Code, Failure};
 use std::net::IpAddr;
 
 /// The `Sec-Fetch-Site` header, in which a browser reports whether a request is cross-origin.
@@ -28,22 +29,21 @@ pub(crate) fn is_from_browser(headers: &HeaderMap) -> bool {
 }
 
 /// Rejects a request that was sent by a web page of another origin.
-pub(crate) fn check_origin(headers: &HeaderMap) -> Result<(), String> {
+pub(crate) fn check_origin(headers: &HeaderMap) -> Result<(), Failure> {
     let host = header_text(headers, header::HOST);
     let is_same_origin = |origin: &&str| origin.split_once("://").is_some_and(|(_, authority)| Some(authority) == host);
     let foreign_origin = header_text(headers, header::ORIGIN).filter(|origin| !is_same_origin(origin));
     let foreign_site = header_text(headers, FETCH_SITE).filter(|site| !["same-origin", "none"].contains(site));
-    match foreign_origin.or(foreign_site) {
-        None => Ok(()),
-        Some(page) => Err(format!(
-            "cross-origin request from a web page ({page:.MAX_QUOTED_CHARS$}) is not allowed; use the CLI or another API client"
-        )),
-    }
+    let Some(page) = foreign_origin.or(foreign_site) else { return Ok(()) };
+    let reason = format!(
+        "cross-origin request from a web page ({page:.MAX_QUOTED_CHARS$}) is not allowed; use the CLI or another API client"
+    );
+    Err(Failure::new(Code::Forbidden, reason))
 }
 
 /// Rejects a `Host` that could belong to a web page on the internet. Only the Unix socket needs this check: other
 /// listeners require a token, which a page does not have.
-pub(crate) fn check_host(headers: &HeaderMap, is_own_name: impl Fn(&str) -> bool) -> Result<(), String> {
+pub(crate) fn check_host(headers: &HeaderMap, is_own_name: impl Fn(&str) -> bool) -> Result<(), Failure> {
     // Browsers always send `Host`. Other clients may omit it.
     let Some(host) = header_text(headers, header::HOST).filter(|host| !host.is_empty()) else { return Ok(()) };
     let authority = host.parse::<Authority>().ok();
@@ -53,10 +53,11 @@ pub(crate) fn check_host(headers: &HeaderMap, is_own_name: impl Fn(&str) -> bool
     if address.is_ok() || !name.contains('.') || is_own_name(name) {
         return Ok(());
     }
-    Err(format!(
+    let reason = format!(
         "host '{host:.MAX_QUOTED_CHARS$}' is not the name of a control node, so a web page may have sent this request; use \
          'localhost' as the host on the Unix socket"
-    ))
+    );
+    Err(Failure::new(Code::Forbidden, reason))
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 /// Stores the archive, replicates it to a majority of the control nodes, and then commits the app.
 async fn deploy(api: Api, input: Input<0, DeployQuery, Body>) -> Result<Deployed, Problem> {
     let connection = input.extension::<ClientConnection>();
-    let mut details = parse_details(input.query).map_err(Problem::invalid)?;
+    let mut details = parse_details(input.query)?;
     let body = input.body;
     connection.reserve(UPLOAD_MEMORY_BYTES)?;
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
@@ -63,16 +63,16 @@ async fn deploy(api: Api, input: Input<0, DeployQuery, Body>) -> Result<Deployed
     }
 }
 
-fn parse_details(DeployQuery { commit, dirty, note, mounts }: DeployQuery) -> Result<VersionDetails, String> {
+fn parse_details(DeployQuery { commit, dirty, note, mounts }: DeployQuery) -> Result<VersionDetails, Problem> {
     let mounts = match mounts {
         Some(json) if json.len() > MAX_MOUNTS_BYTES => {
-            return Err(format!("mounts: more than {MAX_MOUNTS_BYTES} bytes"));
+            return Err(Problem::invalid(format!("mounts: more than {MAX_MOUNTS_BYTES} bytes")));
         }
-        Some(json) => serde_json::from_str(&json).map_err(|error| format!("mounts: {error}"))?,
+        Some(json) => serde_json::from_str(&json).map_err(|error| Problem::invalid(format!("mounts: {error}")))?,
         None => Default::default(),
     };
     let details = VersionDetails { commit, dirty, note, mounts, ..VersionDetails::default() };
-    details.check().map(|()| details)
+    details.check().map(|()| details).map_err(Problem::invalid)
 }
 
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<App>, Problem> {

@@ -34,7 +34,7 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<webhooks::Webh
 /// Adds a webhook, and returns its newly generated signing key.
 async fn add(api: Api, input: Input<0, (), NewWebhook>) -> Result<WebhookAdded, Problem> {
     let NewWebhook { name, url, kinds } = input.body;
-    parse_url(&url).map_err(Problem::invalid)?;
+    parse_url(&url)?;
     if kinds.len() > MAX_KINDS {
         return Err(Problem::invalid(format!(
             "kinds: at most {MAX_KINDS} are allowed; use a prefix such as `node` to match several kinds"

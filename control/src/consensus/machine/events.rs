@@ -6,7 +6,7 @@
 
 use longshore_state::{Change, History, HistoryItem, NodeView, Roster, State};
 use longshore_storage::{Position, SnapshotMetadata};
-use longshore_wire::NodeId;
+use longshore_wire::{Code, Failure, NodeId};
 use prometheus_client::metrics::counter::Counter;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -251,13 +251,14 @@ impl fmt::Display for Cursor {
 }
 
 impl FromStr for Cursor {
-    type Err = String;
+    type Err = Failure;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Failure> {
         let parse = || {
             let (index, position) = text.split_once('.')?;
             Some(Self { index: index.parse().ok()?, position: position.parse().ok()? })
         };
-        parse().ok_or_else(|| "invalid event id: expected INDEX.POSITION, for example 1204.1".to_owned())
+        parse()
+            .ok_or_else(|| Failure::new(Code::Invalid, "invalid event id: expected INDEX.POSITION, for example 1204.1"))
     }
 }

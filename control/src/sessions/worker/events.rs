@@ -75,8 +75,7 @@ impl MemberReaders {
 
 /// Commits a task's event, with its app's name in the kind. Replies with the stored kind.
 pub(super) async fn record(group: Group, worker: NodeId, request: TaskEvent) -> Result<Bytes, Failure> {
-    let CustomEvent { kind, text, data } =
-        parse_event(&request.body).map_err(|message| Failure::new(Code::Invalid, message))?;
+    let CustomEvent { kind, text, data } = parse_event(&request.body)?;
     let state = group.state();
     let forbidden =
         || Failure::new(Code::Forbidden, format!("task {} is not one of this worker's tasks", request.task));
@@ -97,18 +96,20 @@ pub(super) async fn record(group: Group, worker: NodeId, request: TaskEvent) -> 
     Ok(encode(&kind).into())
 }
 
-fn parse_event(body: &str) -> Result<CustomEvent, String> {
+fn parse_event(body: &str) -> Result<CustomEvent, Failure> {
+    let invalid = |message: String| Failure::new(Code::Invalid, message);
+    let invalid_body = |error| invalid(format!("invalid event body: {error}"));
     if body.len() > MAX_TASK_EVENT_BYTES {
-        return Err(format!("event too large: an event may have at most {MAX_TASK_EVENT_BYTES} bytes"));
+        return Err(invalid(format!("event too large: an event may have at most {MAX_TASK_EVENT_BYTES} bytes")));
     }
     // Readers of the history must be able to decode `data`.
-    serde_json::from_str::<Value>(body).map_err(|error| format!("invalid event body: {error}"))?;
-    let event: CustomEvent = serde_json::from_str(body).map_err(|error| format!("invalid event body: {error}"))?;
+    serde_json::from_str::<Value>(body).map_err(invalid_body)?;
+    let event: CustomEvent = serde_json::from_str(body).map_err(invalid_body)?;
     let is_word = |part: &str| !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c));
     if event.kind.len() > MAX_KIND_BYTES || !event.kind.split('.').all(is_word) {
-        return Err(format!(
+        return Err(invalid(format!(
             "invalid event kind: use up to {MAX_KIND_BYTES} letters, digits, '_', '-' and dots, as in backup.finished"
-        ));
+        )));
     }
     Ok(event)
 }
