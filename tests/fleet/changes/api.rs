@@ -154,6 +154,29 @@ fn tasks_that_a_change_has_not_reached_are_counted() {
 }
 
 #[test]
+fn a_task_that_crashes_after_its_rollout_is_counted_and_ranked_as_down() {
+    let fixture = Fixture::start("");
+    fixture.start_flow(r#"{"rollout": {"batch": "100%", "min_ready_ms": 1000}}"#);
+    let dir = fixture.single.dir.path().join("till-2");
+    apps::write(&dir, "till", "#!/bin/sh\n[ \"$BROKEN\" = no ] || exit 1\nexec sleep 600\n");
+    let manifest = fs::read_to_string(dir.join("app.toml")).unwrap();
+    fs::write(dir.join("app.toml"), format!("{manifest}env.BROKEN = \"{{{{ labels.broken }}}}\"\n")).unwrap();
+    for node in ["north", "south"] {
+        fixture.single.cli().text(&["node", "label", node, "broken=no"]);
+    }
+    fixture.single.cli().text(&["app", "deploy", dir.to_str().unwrap()]);
+    fixture.ok("POST /v1/instances/till/upgrade", "{}");
+    fixture.wait_field("/upgrade/state", "complete");
+
+    fixture.single.cli().text(&["node", "label", "south", "broken=yes"]);
+    assert_eq!(fixture.wait_field("/upgrade/not_ready", 1)["upgrade"]["ready"], 1);
+    wait_for("the crashing task to rank first", || {
+        let counts = fixture.ok("GET /v1/summary/tasks?by=node&limit=1", "")["counts"].clone();
+        if counts == json!({"south": 1}) { Ok(()) } else { Err(counts.to_string()) }
+    });
+}
+
+#[test]
 fn below_level_9_only_requests_that_need_it_are_rejected() {
     let fixture = Fixture::start("[control]\nfeature_level = 8\n");
     fixture.start_flow(r#"{"rollout": {}}"#);
