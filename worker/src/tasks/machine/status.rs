@@ -2,7 +2,7 @@
 
 use super::deployment::{RestartReason, Staged, missing_secret};
 use super::preparation::Preparation;
-use super::switch::Gate;
+use super::switch::SwitchWait;
 use super::{Kind, Run, State, TaskMachine, Waiting, adoption};
 use longshore_wire::adoption::MAX_REFUSAL_BYTES;
 use longshore_wire::data::is_default;
@@ -189,15 +189,15 @@ impl TaskMachine {
             return self.preparation_change(&staged.spec, &staged.preparation);
         }
         let opens_ms = self.observed.window_state().and_then(|window| window.next_open_ms);
-        match (self.closed_gate(now), &self.observed.window) {
-            (Some(Gate::Window), Some(Err(reason))) => {
+        match (self.switch_wait(now), &self.observed.window) {
+            (Some(SwitchWait::Window), Some(Err(reason))) => {
                 with_reason(Phase::PrepareFailed, format!("this worker cannot evaluate the window: {reason}"))
             }
-            (Some(Gate::Window), _) => {
+            (Some(SwitchWait::Window), _) => {
                 Change { opens_ms, has_missed_windows: self.has_missed_windows(), ..Phase::Staged.into() }
             }
-            (Some(Gate::Wave), _) => Change { opens_ms, ..Phase::Due.into() },
-            (Some(Gate::ScheduledRun), _) => Phase::AfterRun.into(),
+            (Some(SwitchWait::Wave), _) => Change { opens_ms, ..Phase::Due.into() },
+            (Some(SwitchWait::ScheduledRun), _) => Phase::AfterRun.into(),
             // The next tick makes the switch.
             (None, _) => Phase::Preparing.into(),
         }

@@ -17,7 +17,7 @@ const MAX_IMAGE_PREPARATION_AGE_MS: u64 = 2000;
 
 /// What keeps a prepared specification from becoming the active one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Gate {
+pub(super) enum SwitchWait {
     /// The maintenance window is closed.
     Window,
     /// The task's rollout wave has not begun, or its process is paused and could not be replaced by a running one.
@@ -52,7 +52,7 @@ impl TaskMachine {
     }
 
     /// Returns the first condition that keeps the desired specification from replacing the active one, if any.
-    pub(super) fn closed_gate(&self, now: u64) -> Option<Gate> {
+    pub(super) fn switch_wait(&self, now: u64) -> Option<SwitchWait> {
         let state = &self.deployment;
         let is_window_open = state.window.is_none() || self.observed.window_state().is_some_and(|state| state.is_open);
         let cannot_start = self.run.is_none() && !self.is_finished() && !self.has_inputs(&self.spec);
@@ -65,11 +65,11 @@ impl TaskMachine {
             WaveWait::Always => true,
         };
         if !is_window_open && is_working {
-            Some(Gate::Window)
+            Some(SwitchWait::Window)
         } else if waits_for_wave || (self.spec.paused && self.has_process()) {
-            Some(Gate::Wave)
+            Some(SwitchWait::Wave)
         } else if self.is_in_scheduled_run() {
-            Some(Gate::ScheduledRun)
+            Some(SwitchWait::ScheduledRun)
         } else {
             None
         }
@@ -85,9 +85,9 @@ impl TaskMachine {
         self.observed.has_archive(spec) && missing_secret(spec).is_none()
     }
 
-    /// Activates the staged specification if it needs no restart, or if it is prepared and all gates are open.
+    /// Activates the staged specification if it needs no restart, or if it is prepared and waits for nothing.
     fn advance_staged(&mut self, now: u64) {
-        let is_open = self.closed_gate(now).is_none() && self.staged_data_conflict().is_none();
+        let is_open = self.switch_wait(now).is_none() && self.staged_data_conflict().is_none();
         let has_process = self.has_process();
         let Some(staged) = &mut self.deployment.staged else { return };
         if staged.spec.is_same_workload(&self.spec) {

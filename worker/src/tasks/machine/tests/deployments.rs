@@ -1,4 +1,4 @@
-//! Tests of deployments: staging, gates and the task file.
+//! Tests of deployments: staging, the switch and the task file.
 
 mod projects;
 mod secrets;
