@@ -80,9 +80,9 @@ pub(crate) struct TaskSummary {
 
 impl TaskSummary {
     pub(super) fn new(machine: &TaskMachine, status: TaskStatus, missing_runtime: Option<String>) -> Self {
-        let spec = machine.own_spec();
+        let spec = machine.specs.own();
         let version = status.deployment.as_ref().map_or(spec.version, |reported| reported.version);
-        let startable = machine.startable_specs().cloned().collect();
+        let startable = machine.specs.startable().cloned().collect();
         Self { instance: spec.instance.clone(), app: spec.app.clone(), version, status, startable, missing_runtime }
     }
 

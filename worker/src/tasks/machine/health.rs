@@ -1,6 +1,7 @@
-//! Applies the verdicts of a task's health check to its state machine.
+//! Applies the verdicts of a task's health check to its process.
 
-use super::{Run, TaskMachine};
+use super::{Process, Run};
+use longshore_wire::deployment::Trial;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::verdict::Cause;
 
@@ -47,7 +48,7 @@ impl Run {
     }
 }
 
-impl TaskMachine {
+impl Process {
     /// Returns the specification of the current run if its health should be checked now.
     pub(crate) fn spec_to_check(&self) -> Option<&TaskSpec> {
         let run = self.run.as_ref().filter(|run| run.is_confirmed && run.started.is_some())?;
@@ -57,11 +58,10 @@ impl TaskMachine {
 
     /// Applies a health verdict to the current run. An unhealthy run is stopped as failed, except that of a project,
     /// where the check does not say which service has failed.
-    pub(crate) fn apply_verdict(&mut self, verdict: HealthVerdict, now: u64) {
+    pub(super) fn apply_verdict(&mut self, verdict: HealthVerdict, trial: Option<Trial>, now: u64) {
         if self.spec_to_check().is_none() {
             return;
         }
-        let is_on_trial = self.pending_trial().is_some();
         let Some(run) = &mut self.run else { return };
         let health = &mut self.history.health;
         run.last_check = Some(verdict.clone());
@@ -71,7 +71,7 @@ impl TaskMachine {
                 run.passed = true;
                 health.reason = None;
             }
-            HealthVerdict::Unhealthy(reason) if run.project.is_some() && !is_on_trial => {
+            HealthVerdict::Unhealthy(reason) if run.project.is_some() && trial.is_none() => {
                 run.passed = false;
                 // Every further check repeats the verdict, and each new reason would be an entry in the cluster's log.
                 if let Some(first) = &health.reason {

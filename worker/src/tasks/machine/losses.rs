@@ -2,7 +2,7 @@
 //! such losses.
 
 use super::delivery::Throughput;
-use super::{Kind, Run, RunHistory, TaskMachine};
+use super::{Process, Run};
 use crate::tasks::process::lifecycle::TROY_RUNTIME;
 use longshore_wire::StatusMessage;
 use longshore_wire::delivery::{DeliveryStatus, EventLosses};
@@ -14,13 +14,13 @@ const EXIT_FINISHED_WITH_LOSS: i32 = 3;
 
 /// The losses of a task's finished runs, over all its revisions. They are stored in `task.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct TotalLosses {
+pub(crate) struct TotalLosses {
     counts: EventLosses,
     /// Why the last event was dropped.
     drop_cause: Option<StatusMessage>,
     /// The counts that the cluster had committed at the last stop command, if it tracks them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    recorded: Option<EventLosses>,
+    pub(crate) recorded: Option<EventLosses>,
 }
 
 impl TotalLosses {
@@ -30,37 +30,25 @@ impl TotalLosses {
             self.drop_cause.clone_from(&run.drop_cause);
         }
     }
-}
-
-/// Describes a count of events for the task's status message, such as `3 events dropped`.
-pub(super) fn describe_count(count: u64, participle: &str) -> String {
-    format!("{count} event{} {participle}", if count == 1 { "" } else { "s" })
-}
-
-impl TaskMachine {
-    pub(crate) const fn set_recorded_losses(&mut self, recorded: Option<EventLosses>) {
-        self.total_losses.recorded = recorded;
-    }
 
     /// Counts what the worker has dropped of the task's output.
     pub(crate) fn count_dropped(&mut self, dropped: u64, cause: &str) {
         if dropped > 0 {
-            let total = &mut self.total_losses;
-            total.counts = total.counts.saturating_add(EventLosses { dropped, invalid: 0 });
-            total.drop_cause = Some(cause.to_owned().into());
+            self.counts = self.counts.saturating_add(EventLosses { dropped, invalid: 0 });
+            self.drop_cause = Some(cause.to_owned().into());
         }
     }
 
-    /// Whether a stopped task must stay in the reports, because the cluster lacks its last losses.
-    pub(super) fn has_unrecorded_losses(&self) -> bool {
-        self.stop_requested && self.total_losses.recorded.is_some_and(|recorded| recorded != self.total_losses.counts)
+    /// Whether the cluster lacks the last losses of a stopped task.
+    pub(super) fn are_unrecorded(&self) -> bool {
+        self.recorded.is_some_and(|recorded| recorded != self.counts)
     }
 
     /// Builds the part of the status that says whether the task is blocked, and what it has lost.
-    pub(super) fn delivery_status(&self, state: TaskState) -> DeliveryStatus {
-        let mut total = self.total_losses.clone();
+    pub(super) fn status(&self, run: Option<&Run>, state: TaskState) -> DeliveryStatus {
+        let mut total = self.clone();
         let mut throughput = Throughput::default();
-        if let Some(run) = &self.run {
+        if let Some(run) = run {
             total.add_run(run);
             throughput.clone_from(&run.throughput.published);
         }
@@ -71,35 +59,28 @@ impl TaskMachine {
             drop_cause: total.drop_cause,
         }
     }
+}
 
-    /// Adds warnings to a status message: lost events, a failed drain, failing templates, and a blockage.
-    pub(super) fn with_warnings(&self, message: Option<String>, delivery: &DeliveryStatus) -> Option<String> {
-        let RunHistory { exit_code, restarts, is_restart, losses, .. } = self.history;
-        let recent = self.run.as_ref().map_or(losses, |run| losses.saturating_add(run.losses));
-        let total = delivery.losses;
-        let mut parts = Vec::new();
-        for (recent, total, participle) in
-            [(recent.dropped, total.dropped, "dropped"), (recent.invalid, total.invalid, "invalid")]
-        {
-            if total > recent {
-                parts.push(format!("{} in total", describe_count(total, participle)));
-            } else if recent > 0 {
-                parts.push(describe_count(recent, participle));
-            }
+/// Describes the lost events of the process, or the task's `total` if that is more.
+pub(super) fn describe_losses(process: &Process, total: EventLosses) -> Vec<String> {
+    let of_history = process.history.losses;
+    let recent = process.run.as_ref().map_or(of_history, |run| of_history.saturating_add(run.losses));
+    let mut parts = Vec::new();
+    for (recent, total, participle) in
+        [(recent.dropped, total.dropped, "dropped"), (recent.invalid, total.invalid, "invalid")]
+    {
+        if total > recent {
+            parts.push(format!("{} in total", describe_count(total, participle)));
+        } else if recent > 0 {
+            parts.push(describe_count(recent, participle));
         }
-        // Without a restart or a schedule, the exit code is that of the previous revision's process.
-        if let Some(code) = exit_code
-            && restarts == 0
-            && !is_restart
-            && self.kind() != Kind::Scheduled
-        {
-            parts.push(format!("the previous process did not drain (code {code})"));
-        }
-        parts.extend(self.impairment());
-        parts.extend(message);
-        parts.extend(delivery.blocked.as_ref().map(ToString::to_string));
-        if parts.is_empty() { None } else { Some(parts.join("; ")) }
     }
+    parts
+}
+
+/// Describes a count of events for the task's status message, such as `3 events dropped`.
+pub(super) fn describe_count(count: u64, participle: &str) -> String {
+    format!("{count} event{} {participle}", if count == 1 { "" } else { "s" })
 }
 
 impl Run {

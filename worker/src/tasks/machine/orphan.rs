@@ -9,13 +9,6 @@ use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{Ready, RestartPolicy, TaskSpec};
 use longshore_wire::{Digest, TaskId};
 
-impl Run {
-    /// Whether the run has only a placeholder specification.
-    pub(super) const fn is_orphan(&self) -> bool {
-        self.spec.revision == 0
-    }
-}
-
 impl TaskMachine {
     /// Reconstructs a task whose `task.json` is unreadable from its guard's plan. Without a readable plan, the process
     /// is replaced at the owner's next start command.
@@ -39,22 +32,19 @@ impl TaskMachine {
         // Only the lost file recorded which partitions the process holds, so a partitioned task cannot be adopted.
         let adoptable_revision =
             if variable_or_empty("PARTITIONS").is_empty() { variable_or_empty("LEASE").parse().ok() } else { None };
-        Self { run: Some(run), adoptable_revision, ..Self::from_start(spec) }
-    }
-
-    /// Whether the task has only a placeholder specification, which must be neither stored nor started.
-    pub(crate) const fn is_orphan(&self) -> bool {
-        self.spec.revision == 0
+        let mut machine = Self { adoptable_revision, ..Self::from_start(spec) };
+        machine.process.run = Some(run);
+        machine
     }
 
     /// Replaces the placeholder specification of a task whose `task.json` was lost, if `spec` is the revision that its
     /// process was started with.
     pub(super) fn adopt(&mut self, spec: &TaskSpec) {
         if self.adoptable_revision.take() == Some(spec.revision)
-            && let Some(run) = &mut self.run
+            && let Some(run) = self.run_mut()
         {
             run.spec = spec.clone();
-            self.spec = spec.clone();
+            self.specs.active = spec.clone();
             self.restore_deployment_state();
         }
     }

@@ -1,175 +1,212 @@
-//! What the end of a process means for a service or a job: a restart, a final state or a local rollback. A project's
-//! launcher is such a process too.
+//! A task's process: its current run, its lease and its restarts. This is all the state of a service or a job, and it
+//! gives their verdict. A project's launcher and a scheduled run are such processes too.
 
-use super::adoption::Progress;
-use super::{Run, StopReason, TaskMachine};
-use crate::tasks::process::lifecycle::{RunOutcome, StopCause};
-use longshore_wire::task::{RestartPolicy, TaskState};
-use longshore_wire::verdict::{CRASH_LOOP_FAILURES, Cause, Course, Lifetime, STABLE_RUN_MS};
+use super::history::{EndedRun, RunHistory};
+use super::run::StopReason;
+use super::specs::copy_assignment;
+use super::trial::TrialTimer;
+use super::{Kind, Run};
+use crate::tasks::process::lifecycle::{Lease, RunOutcome};
+use longshore_wire::lease::LeaseLength;
+use longshore_wire::task::{TaskSpec, TaskState};
+use longshore_wire::verdict::{CRASH_LOOP_FAILURES, Cause, Course, Verdict};
+use serde::{Deserialize, Serialize};
 
-impl TaskMachine {
-    /// Returns how the process has fared since its latest failure.
-    pub(super) fn process_course(&self) -> Course {
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Process {
+    pub(super) run: Option<Run>,
+    pub(super) history: RunHistory,
+    /// The revision at which `history` was last reset.
+    pub(super) started_revision: u64,
+    /// Set while the current run is stopping so that the task can start anew.
+    pub(super) restart: Option<RestartReason>,
+    /// Whether the owner has sent a stop command, so that the task is leaving this worker.
+    pub(crate) stop_requested: bool,
+    pub(super) timer: TrialTimer,
+    /// The latest lease for the active revision. It is not stored, so a restarted worker must request a new one.
+    pub(super) lease: Option<Lease>,
+}
+
+/// Why a task is started anew.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum RestartReason {
+    /// The active specification has changed, or an operator has requested a restart.
+    Deployment,
+    /// Only the values of secrets have changed.
+    Secrets,
+}
+
+impl Process {
+    /// Whether the task will start no further run.
+    pub(crate) const fn is_finished(&self) -> bool {
+        self.stop_requested || self.history.result.is_some()
+    }
+
+    /// Returns the current run, unless the task starts anew after it, so that its outcome is not part of the history.
+    pub(crate) fn lasting_run(&self) -> Option<&Run> {
+        self.run.as_ref().filter(|run| self.restart.is_none() && !run.is_orphan())
+    }
+
+    /// Whether the current run, which is not stopping for a restart yet, lacks the active specification's secret
+    /// values, or is that of an orphan.
+    pub(super) fn is_outdated(&self, active: &TaskSpec) -> bool {
+        let is_outdated = |run: &Run| run.is_orphan() || run.spec.secrets != active.secrets;
+        self.restart.is_none() && self.run.as_ref().is_some_and(is_outdated)
+    }
+
+    /// Whether this worker process has asked the current run to stop, for another reason than a failure.
+    pub(crate) fn is_stopping_cleanly(&self) -> bool {
+        let run = self.run.as_ref().filter(|run| run.is_confirmed);
+        run.and_then(Run::stop_reason).is_some_and(|reason| reason != StopReason::Failure)
+    }
+
+    /// Applies the fields of a new specification that take effect immediately to the current run.
+    pub(super) fn update_assignment(&mut self, desired: &TaskSpec) {
+        if self.lasting_run().is_some()
+            && let Some(run) = &mut self.run
+        {
+            let revision = run.spec.revision;
+            copy_assignment(desired, &mut run.spec);
+            run.spec.revision = revision;
+        }
+    }
+
+    /// Applies a stop command: the task must exit within `grace` milliseconds, and is then removed.
+    pub(crate) fn stop(&mut self, grace: u64, now: u64) {
+        self.stop_requested = true;
+        self.interrupt(grace, now);
+    }
+
+    /// Stops the current run within `grace` milliseconds for a worker shutdown. The task restarts with the worker.
+    pub(crate) fn interrupt(&mut self, grace: u64, now: u64) {
+        if let Some(run) = &mut self.run {
+            run.stop(grace, now);
+        }
+    }
+
+    /// Stops the current run as failed, unless it is already being stopped.
+    pub(crate) fn fail_run(&mut self, reason: String, now: u64) {
+        if let Some(run) = self.run.as_mut().filter(|run| run.stop_reason().is_none()) {
+            run.fail(reason, now);
+        }
+    }
+
+    /// Starts the active specification anew, with an empty history, as soon as the current run has ended.
+    pub(super) fn restart(&mut self, reason: RestartReason, active: &TaskSpec, now: u64) {
+        let Some(run) = &mut self.run else { return self.reset_history(active) };
+        run.replace(StopReason::Revision, now);
+        if self.restart != Some(RestartReason::Deployment) {
+            self.restart = Some(reason);
+        }
+    }
+
+    /// Restarts the run because its templates now render differently, unless it must finish with the old values.
+    pub(crate) fn restart_for_labels(&mut self, now: u64) {
+        if let Some(run) = self.run.as_mut().filter(|run| run.kind().may_repeat()) {
+            run.replace(StopReason::Labels, now);
+        }
+    }
+
+    /// Cancels the restart delay, because new labels may have fixed what prevented the start.
+    pub(crate) const fn retry_now(&mut self) {
+        self.history.next_start = 0;
+    }
+
+    /// Makes the task report revision 0, so that the owner resends it with its secrets.
+    pub(crate) const fn await_resend(&mut self) {
+        self.history.awaits_resend = true;
+    }
+
+    /// Begins a new history at the active revision. No process may be running.
+    pub(super) fn reset_history(&mut self, active: &TaskSpec) {
+        self.history = RunHistory::default();
+        self.started_revision = active.revision;
+        self.timer.min_ready_ms = self.timer.next_min_ready_ms;
+    }
+
+    /// Removes the current run, and completes the restart that has waited for its end.
+    pub(super) fn end_run(&mut self, outcome: RunOutcome, active: &TaskSpec, now: u64) -> Option<EndedRun> {
+        let is_replaced = self.lasting_run().is_none();
+        let run = self.run.take()?;
+        if is_replaced {
+            self.reset_history(active);
+        }
+        self.restart = None;
+        self.timer.readiness = None;
+        Some(EndedRun { run, outcome, is_replaced, ended_at: now })
+    }
+
+    /// Whether there is no lease that is fresh enough for a start. If half of the lease has elapsed, the process might
+    /// have to stop as soon as it is ready.
+    pub(super) fn lacks_lease(&self, now: u64) -> bool {
+        self.lease.is_none_or(|Lease { requested_at, length }| requested_at + length.term_ms() / 2 <= now)
+    }
+
+    /// Returns the length of the task's latest lease.
+    pub(crate) fn lease_length(&self) -> Option<LeaseLength> {
+        self.lease.or_else(|| self.run.as_ref()?.lease).map(|lease| lease.length)
+    }
+
+    /// Returns the next time after `now` at which a restart delay or a series of failures ends, or the run's own
+    /// deadline.
+    pub(super) fn deadline(&self, now: u64) -> Option<u64> {
+        let Some(run) = &self.run else { return Some(self.history.next_start).filter(|time| *time > now) };
+        let stable_at = (self.history.failures > 0 && run.stable_at() > now).then(|| run.stable_at());
+        run.deadline().into_iter().chain(stable_at).min()
+    }
+
+    /// Returns the verdict if the task has ended, or its run is being stopped as failed. It holds for every kind.
+    pub(super) fn final_verdict(&self) -> Option<Verdict> {
+        let history = &self.history;
+        if let Some(run) = self.run.as_ref().filter(|run| run.failure.is_some() && run.kind() != Kind::Scheduled) {
+            let (cause, message) = history.stop_failure(run);
+            let course = if history.failures >= CRASH_LOOP_FAILURES { Course::Persistent } else { Course::Retrying };
+            return Some(failed(cause, course, Some(&message)));
+        }
+        Some(match (history.result?, &history.evidence.failure) {
+            (TaskState::Complete, None) => Verdict::Completed,
+            (TaskState::Complete, Some((cause, message))) if *cause != Cause::Exited => {
+                failed(*cause, Course::Recovered, Some(message))
+            }
+            (_, Some((cause, message))) => failed(*cause, Course::Persistent, Some(message)),
+            (_, None) => failed(Cause::Crashed, Course::Persistent, history.message.as_ref()),
+        })
+    }
+
+    /// Judges a service or a job that has not ended.
+    pub(super) fn verdict(&self) -> Verdict {
         let evidence = &self.history.evidence;
         // Under the policy `always`, a process that works may end itself often.
         let ends_itself = evidence.has_been_healthy && matches!(evidence.failure, Some((Cause::Exited, _)));
-        match self.history.failures {
+        self.verdict_with(match self.history.failures {
             CRASH_LOOP_FAILURES.. if !ends_itself => Course::Persistent,
             0 => Course::Recovered,
             1 if self.is_healthy() => Course::Recovered,
             _ => Course::Retrying,
+        })
+    }
+
+    /// Returns the latest failure with its `course` since, or else whether the task has proved itself.
+    pub(super) fn verdict_with(&self, course: Course) -> Verdict {
+        let history = &self.history;
+        match &history.evidence.failure {
+            Some((cause, message)) => failed(*cause, course, Some(message)),
+            // Release 0.5.0 has stored only the counts.
+            None if history.health.failures > 0 => failed(Cause::Unhealthy, course, None),
+            None if history.failures > 1 => failed(Cause::Crashed, course, history.message.as_ref()),
+            None if self.is_healthy() => Verdict::Healthy,
+            None => Verdict::Pending,
         }
     }
 
-    /// An exit code without a restart tells the rollout that events were lost during the replacement.
-    pub(super) fn finish_replaced_run(&mut self, run: &Run, outcome: &RunOutcome) {
-        let &RunOutcome::Exited { code, .. } = outcome else { return };
-        if run.has_failed_to_drain(code) {
-            (self.history.exit_code, self.history.losses) = (code, run.losses);
-        }
-        if self.history.exit_code.is_some() {
-            let message = self.with_warnings(None, &self.delivery_status(TaskState::Pending));
-            self.history.evidence.failure = Some((Cause::Undrained, message.unwrap_or_default()));
-        }
-    }
-
-    pub(super) fn finish_process(&mut self, run: &Run, outcome: RunOutcome, policy: RestartPolicy, now: u64) {
-        let failures = self.history.failures;
-        self.record_outcome(run, outcome.clone(), policy, now);
-        if self.stop_requested {
-            return;
-        }
-        if run.is_interrupted(&outcome) {
-            // Otherwise a few power cuts would look like a crash loop, which ignores the window.
-            self.history.failures = self.history.failures.min(failures);
-        }
-        if !self.judge_run(run, &outcome, now) {
-            if self.history.result == Some(TaskState::Complete) {
-                self.mark_good();
-            }
-        } else if self.pending_trial().is_some() {
-            let exit_code = if let RunOutcome::Exited { code, .. } = outcome { code } else { None };
-            let message = self.history.evidence.failure.take().map(|(_, message)| message);
-            self.roll_back(run.failure.clone().or(message).unwrap_or_default(), exit_code, now);
-        } else if run.spec.secrets != self.spec.secrets && run.kind().may_repeat() && self.has_inputs(&self.spec) {
-            // The process has exited before it could be restarted for the new values.
-            self.reset_history();
-        }
-    }
-
-    /// Records the outcome of a finished run, and applies the restart policy.
-    fn record_outcome(&mut self, run: &Run, outcome: RunOutcome, policy: RestartPolicy, now: u64) {
-        let history = &mut self.history;
-        history.losses = history.losses.saturating_add(run.losses);
-        let (code, cause, description) = match outcome {
-            RunOutcome::NotStarted { reason, permanent: true } => {
-                return history.finish(TaskState::Failed, Some(reason));
-            }
-            // Retry under every restart policy: the task never ran, so it cannot run twice.
-            RunOutcome::NotStarted { reason, .. } => {
-                history.is_restart = true;
-                return history.schedule_restart(&reason, now);
-            }
-            RunOutcome::Exited { code, cause, description } => (code, cause, description),
-        };
-        if matches!(run.stop_reason(), Some(StopReason::Partitions | StopReason::Labels)) {
-            history.message = None;
-            return;
-        }
-        history.exit_code = code;
-        history.is_restart = true;
-        if let Some(reason) = &run.failure {
-            return match policy {
-                RestartPolicy::Never => history.finish(TaskState::Failed, Some(reason.clone())),
-                RestartPolicy::OnFailure | RestartPolicy::Always => history.schedule_restart(reason, now),
-            };
-        }
-        let is_stopped = cause.is_some() || run.stop_reason().is_some();
-        match policy {
-            _ if cause == Some(StopCause::Lease) => history.message = Some(description),
-            RestartPolicy::Never if is_stopped => {
-                history.finish(
-                    TaskState::Stopped,
-                    Some(
-                        "stopped because the worker shut down; not restarted because the restart policy is 'never'"
-                            .into(),
-                    ),
-                );
-            }
-            _ if is_stopped => history.message = Some(description),
-            RestartPolicy::OnFailure | RestartPolicy::Never if code == Some(0) && history.losses.dropped == 0 => {
-                history.last_update = Some(run.held.values().copied().max().unwrap_or(0));
-                history.finish(TaskState::Complete, None);
-            }
-            RestartPolicy::OnFailure if run.has_finished(code) => history.finish(TaskState::Failed, Some(description)),
-            RestartPolicy::Never => history.finish(TaskState::Failed, Some(description)),
-            RestartPolicy::OnFailure | RestartPolicy::Always => history.schedule_restart(&description, now),
-        }
-    }
-
-    /// Judges a run whose outcome has just been recorded. Returns whether it has failed.
-    fn judge_run(&mut self, run: &Run, outcome: &RunOutcome, now: u64) -> bool {
-        let has_been_healthy = self.history.evidence.has_been_healthy;
-        let failure = match (outcome, self.history.result) {
-            _ if run.failure.is_some() => self.stop_failure(run),
-            (RunOutcome::Exited { description, .. }, Some(TaskState::Complete)) => {
-                if !Lifetime::of(&self.spec.settings, self.spec.long_running).must_keep_running(has_been_healthy) {
-                    return false;
-                }
-                (Cause::Exited, description.clone())
-            }
-            _ if run.is_interrupted(outcome) => {
-                if has_been_healthy
-                    || self.deployment.adoption == Some(Progress::Copying)
-                    || !run.was_shut_down(outcome)
-                {
-                    return false;
-                }
-                let count = self.history.evidence.interruptions.saturating_add(1);
-                self.history.evidence.interruptions = count;
-                if count < CRASH_LOOP_FAILURES {
-                    return false;
-                }
-                self.history.failures = self.history.failures.max(count);
-                (
-                    Cause::Interrupted,
-                    format!("the machine or its worker went down {count} times before the task was healthy"),
-                )
-            }
-            // Under the policy `always`, a process may end itself from time to time.
-            (RunOutcome::Exited { code: Some(0), .. }, None) if has_been_healthy && run.age(now) >= STABLE_RUN_MS => {
-                return false;
-            }
-            (RunOutcome::Exited { code: Some(0), description, .. }, None) => (Cause::Exited, description.clone()),
-            (RunOutcome::Exited { description, .. }, _) => (Cause::Crashed, description.clone()),
-            (RunOutcome::NotStarted { reason, .. }, _) => (Cause::Unprepared, reason.clone()),
-        };
-        self.history.evidence.failure = Some(failure);
-        true
-    }
-
-    /// Why the worker has stopped a run as failed.
-    pub(super) fn stop_failure(&self, run: &Run) -> (Cause, String) {
-        match &self.history.health.reason {
-            Some(reason) => (Cause::Unhealthy, reason.to_string()),
-            None => (Cause::Crashed, run.failure.clone().unwrap_or_default()),
-        }
+    /// Whether the run is ready, and this or an earlier run has been so for long enough.
+    fn is_healthy(&self) -> bool {
+        let state = self.run.as_ref().filter(|run| !run.is_health_unknown()).map(Run::state);
+        matches!(state, Some(TaskState::Running | TaskState::Paused)) && self.history.evidence.has_been_healthy
     }
 }
 
-impl Run {
-    /// Whether the run has ended for a reason that says nothing about its specification, such as a reboot.
-    pub(super) fn is_interrupted(&self, outcome: &RunOutcome) -> bool {
-        match (self.stop_reason(), outcome) {
-            (Some(reason), _) => reason != StopReason::Failure,
-            (None, RunOutcome::NotStarted { .. }) => self.cause.is_some(),
-            (None, RunOutcome::Exited { code, cause, .. }) => cause.is_some() || (code.is_none() && !self.is_confirmed),
-        }
-    }
-
-    /// Whether an interrupted run has ended with its machine or its worker.
-    fn was_shut_down(&self, outcome: &RunOutcome) -> bool {
-        let has_lost_lease = matches!(outcome, RunOutcome::Exited { cause: Some(StopCause::Lease), .. });
-        !has_lost_lease && matches!(self.stop_reason(), None | Some(StopReason::Stop))
-    }
+pub(super) fn failed(cause: Cause, course: Course, message: Option<&String>) -> Verdict {
+    Verdict::failed(cause, course, message.cloned().map(Into::into))
 }

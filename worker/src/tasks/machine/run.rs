@@ -1,6 +1,7 @@
 //! The pure state of one run of a task, from the start of its guard to its exit: readiness, lease, partitions, and the
 //! reason for stopping it.
 
+use super::Kind;
 use super::delivery::Damper;
 use super::health::HealthVerdict;
 use crate::socket::Partitions;
@@ -154,6 +155,19 @@ impl Run {
         &self.spec
     }
 
+    pub(super) fn kind(&self) -> Kind {
+        Kind::of(&self.spec)
+    }
+
+    /// Whether the run has only a placeholder specification. See [`orphan`](super::orphan).
+    pub(super) const fn is_orphan(&self) -> bool {
+        self.spec.revision == 0
+    }
+
+    pub(crate) const fn has_started(&self) -> bool {
+        self.started.is_some()
+    }
+
     /// Returns the milliseconds since the run's guard was launched.
     pub(super) const fn age(&self, now: u64) -> u64 {
         now.saturating_sub(self.launched_at)
@@ -176,7 +190,9 @@ impl Run {
     /// Returns the desired state to send to the run's guard.
     pub(crate) fn desired_state(&self) -> DesiredState {
         let stop = self.pending_stop.map(|pending_stop| pending_stop.deadlines);
-        let keeps_containers = self.keeps_containers();
+        // Only a stop command or a shutdown removes a project's containers. Otherwise they pass to the next run.
+        let keeps_containers = matches!(self.kind(), Kind::Project { .. })
+            && self.stop_reason().is_some_and(|reason| reason != StopReason::Stop);
         let is_healthy = self.has_passed_adoption.then_some(true);
         DesiredState {
             stop,

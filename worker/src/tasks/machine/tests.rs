@@ -5,7 +5,7 @@ mod schedules;
 
 use super::*;
 use crate::tasks::process::lifecycle::Deadlines;
-use crate::tasks::process::lifecycle::{RunOutcome, StopCause};
+use crate::tasks::process::lifecycle::{Lease, RunOutcome, StopCause};
 use crate::testing::with_settings;
 use longshore_wire::task::{Ready, RestartPolicy, TaskStatus};
 use longshore_wire::verdict::STABLE_RUN_MS;
@@ -87,7 +87,7 @@ fn restart_policy_determines_the_state_after_a_run() {
         let states = [RestartPolicy::Always, RestartPolicy::OnFailure, RestartPolicy::Never].map(|restart| {
             let mut machine = started(with_settings(&spec(), |settings| settings.restart = restart));
             if is_interrupted {
-                machine.interrupt(1000, 1);
+                machine.process.interrupt(1000, 1);
             }
             let mut machine = reload(&machine);
             machine.finish_run(outcome.clone(), 2);
@@ -130,7 +130,7 @@ fn short_lease_overrides_a_longer_stop_timeout() {
     assert_eq!(tick(&mut machine, 3000), None, "half of the lease has elapsed");
     machine.grant_lease(1, lease(4000, 6000));
     start(&mut machine, 4000);
-    machine.stop(600_000, 4000);
+    machine.process.stop(600_000, 4000);
     let deadlines = machine.run().unwrap().desired_state().deadlines().unwrap();
     assert!(deadlines.term <= 10_000 && deadlines.kill == 12_000, "{deadlines:?}");
 }
@@ -176,8 +176,8 @@ fn higher_revision_is_reported_only_after_the_old_process_has_drained_and_exited
 fn after_a_stop_only_a_higher_revision_starts() {
     for (revision, action) in [(1, Action::Remove), (2, Action::Start)] {
         let mut machine = started(spec());
-        machine.stop(10_000, 0);
-        machine.stop(10_000, 4000);
+        machine.process.stop(10_000, 0);
+        machine.process.stop(10_000, 4000);
         let mut machine = reload(&machine);
         machine.start(TaskSpec { revision, update: 5, ..spec() }, 4000);
         assert_eq!(stop_deadlines(&machine), Some((5000, 10_000)));
@@ -289,8 +289,8 @@ fn blockage_survives_a_restart_of_the_worker_and_ends_with_its_process() {
 fn stopped_task_is_removed_only_when_the_cluster_has_its_last_losses() {
     let losses = EventLosses { dropped: 2, invalid: 0 };
     let mut machine = started(spec());
-    machine.set_recorded_losses(Some(EventLosses::default()));
-    machine.stop(1000, 0);
+    machine.losses.recorded = Some(EventLosses::default());
+    machine.process.stop(1000, 0);
     machine.run_mut().unwrap().losses = losses;
     machine.finish_run(exited(1), 0);
     machine = reload(&machine);
@@ -298,7 +298,7 @@ fn stopped_task_is_removed_only_when_the_cluster_has_its_last_losses() {
     let status = machine.status(60_000);
     assert_eq!((status.state, status.delivery.unwrap().losses), (TaskState::Stopping, losses));
     for recorded in [Some(losses), None] {
-        machine.set_recorded_losses(recorded);
+        machine.losses.recorded = recorded;
         assert_eq!(tick(&mut machine, 60_000), Some(Action::Remove));
     }
 }

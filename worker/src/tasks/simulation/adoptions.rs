@@ -140,7 +140,7 @@ pub(super) fn check(world: &mut World) {
         }
         if engine(world, site).original == Original::Removed {
             world.coverage.reach(Invariant::AdoptedTaskKeepsRunning);
-            let stays = world.sites[site].task(TILL).is_some_and(|task| !task.machine.is_leaving());
+            let stays = world.sites[site].task(TILL).is_some_and(|task| !task.machine.process.stop_requested);
             assert!(stays, "an adopted shop is switched off: site {site}");
         }
         lost_adoption_is_no_success(world, site);
@@ -168,7 +168,7 @@ fn check_stop(world: &World, site: usize) {
         // The cluster knows of a project only once a task has found it.
         let is_known = |other: &usize| {
             !engine(world, *other).stops.is_empty()
-                || world.sites[*other].task(TILL).is_some_and(|it| it.machine.is_hand_run())
+                || world.sites[*other].task(TILL).is_some_and(|it| it.machine.specs.is_hand_run())
         };
         for other in neighbours(world, site).filter(is_known) {
             world.coverage.reach(Invariant::AdoptionSparesItsSite);

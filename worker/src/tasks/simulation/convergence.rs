@@ -251,7 +251,7 @@ fn site_keeps_its_service(task: &Placed) {
 
     let verdict = task.world.state().flows().verdict(task.record);
     let is_blocked =
-        verdict.fault().is_some_and(|fault| task.actual.machine.is_new() || fault.cause == Cause::NewerData);
+        verdict.fault().is_some_and(|fault| task.actual.machine.specs.is_new || fault.cause == Cause::NewerData);
 
     let is_unprotected =
         task.world.memory.has_lost_versions || (task.world.memory.had_restore && !task.actual.has_trial);

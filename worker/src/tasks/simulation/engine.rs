@@ -66,13 +66,13 @@ impl Engine {
 
     pub(super) fn take_down(&mut self, machine: &mut TaskMachine) {
         if self.is_adopting() {
-            self.original = if machine.has_passed_adoption() { Original::Removed } else { Original::Running };
+            self.original = if machine.adoption.has_passed() { Original::Removed } else { Original::Running };
         }
         self.has_containers = false;
         self.feed(machine);
     }
 
     pub(super) fn feed(&self, machine: &mut TaskMachine) {
-        machine.set_leftovers(if self.has_containers { Leftovers::Containers } else { Leftovers::Nothing });
+        machine.project.leftovers = if self.has_containers { Leftovers::Containers } else { Leftovers::Nothing };
     }
 }

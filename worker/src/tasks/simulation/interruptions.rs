@@ -138,7 +138,7 @@ fn is_last_working(world: &World, before: &State, site: usize, invariant: Invari
 /// Whether another till of this one's site does not work. That fault lasts until the operator repairs it.
 pub(super) fn has_broken_neighbour(world: &World, site: usize) -> bool {
     let mut tills = neighbours(world, site)
-        .filter(|other| !world.sites[*other].task(TILL).is_some_and(|it| it.machine.is_hand_run()));
+        .filter(|other| !world.sites[*other].task(TILL).is_some_and(|it| it.machine.specs.is_hand_run()));
     tills.any(|other| process(world, other, TILL).is_none_or(|it| it.behavior != Behavior::Works))
 }
 

@@ -184,7 +184,7 @@ pub(super) fn crashing_machine_is_rolled_back(world: &mut World, site: usize) {
     let Some(status) = task.machine.status(worker.host.now).deployment else { return };
     let can_start = |spec: &TaskSpec| task.prepare(spec, &worker.host, &world.app).is_ok();
     let can_roll_back = task.has_trial && status.change.is_none() && status.last_good_version.is_some();
-    if world.has_all_protections(site) && can_roll_back && task.machine.startable_specs().all(can_start) {
+    if world.has_all_protections(site) && can_roll_back && task.machine.specs.startable().all(can_start) {
         let revision = task.process.as_ref().map_or(0, |process| process.spec.revision);
         let crashes = world.memory.machine_crashes.entry((site, revision)).or_default();
         *crashes += 1;

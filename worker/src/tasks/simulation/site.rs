@@ -180,10 +180,10 @@ impl Site {
                 task.deploy((*deployment).clone(), now);
                 let lineage = self.data.get(&deployment.spec.instance).and_then(|data| data.lineage.as_ref());
                 if self.host.level == CURRENT
-                    && task.machine.may_inherit(&deployment)
+                    && task.machine.specs.may_inherit(&deployment)
                     && let Some(lineage) = lineage
                 {
-                    task.machine.inherit_last_good(lineage, &deployment);
+                    task.machine.specs.inherit_last_good(lineage, &deployment);
                 }
             }
             Message::Start(mut spec, values) => {
@@ -196,7 +196,7 @@ impl Site {
             Message::SetState(desired) => self.desired_state = desired,
             Message::Stop(id) => {
                 if let Some(task) = self.tasks.get_mut(&id) {
-                    task.machine.stop(clock::millis(STOP_GRACE_PERIOD), now);
+                    task.machine.process.stop(clock::millis(STOP_GRACE_PERIOD), now);
                 }
             }
             Message::Fetch(digest) if self.host.archives.contains(&digest) => {}
@@ -204,7 +204,7 @@ impl Site {
                 self.host.downloads.entry(digest).or_default();
             }
             Message::DropArchives(digests) => {
-                let specs = || self.tasks.values().flat_map(|task| task.machine.startable_specs());
+                let specs = || self.tasks.values().flat_map(|task| task.machine.specs.startable());
                 self.host
                     .archives
                     .retain(|digest| !digests.contains(digest) || specs().any(|spec| spec.digest == *digest));
@@ -242,7 +242,7 @@ impl Site {
     }
 
     pub(super) fn offer(&self) -> Offer {
-        let in_use = RuntimeUse::new(self.tasks.values().map(|task| task.machine.own_spec()));
+        let in_use = RuntimeUse::new(self.tasks.values().map(|task| task.machine.specs.own()));
         let uptime = Duration::from_millis(self.host.now - self.host.started_at);
         Offer::new(["exec", "compose"].map(|name| (name, self.host.has_runtime)).into_iter(), &in_use, uptime)
     }

@@ -4,7 +4,7 @@ use super::app::{App, Behavior, TILL};
 use super::engine::Engine;
 use super::site::Host;
 use crate::tasks::data::lineage::Lineage;
-use crate::tasks::machine::{Action, Environment, HealthVerdict, SocketActivity, StoredTask, TaskMachine};
+use crate::tasks::machine::{Action, Environment, HealthVerdict, Run, SocketActivity, StoredTask, TaskMachine};
 use crate::tasks::process::lifecycle::{DesiredState, RunOutcome, StopCause};
 use crate::tasks::runtimes::compose::simulated::Launcher;
 use longshore_wire::data::DataPolicy;
@@ -184,7 +184,7 @@ impl Task {
 
     pub(super) fn labels_changed(&mut self) {
         self.has_label_change = true;
-        self.machine.labels_changed();
+        self.machine.specs.labels_changed();
     }
 
     /// Reloads the task from its stored form, as a restarted worker does. A process that has survived is adopted.
@@ -216,11 +216,11 @@ impl Task {
         self.report_project(data, now);
         self.machine.advance_schedule(host.unix_ms);
         for (id, (_, result)) in self.jobs.extract_if(.., |_, (ends_at, _)| *ends_at <= now) {
-            self.machine.finish_preparation(id, result, now);
+            self.machine.specs.finish_preparation(id, result, now);
         }
         self.handle_label_change(host, app);
-        if let Some(bytes) = self.machine.awaited_archive().and_then(|digest| host.downloads.get(&digest)) {
-            self.machine.record_download(*bytes, host.archive_size, now);
+        if let Some(bytes) = self.machine.inputs.awaited_archive().and_then(|digest| host.downloads.get(&digest)) {
+            self.machine.inputs.record_download(*bytes, host.archive_size, now);
         }
         let ready = self.process.as_ref().is_some_and(|process| process.is_ready(now));
         let activity = SocketActivity { ready, drained: true, ..SocketActivity::default() };
@@ -241,7 +241,7 @@ impl Task {
         }
         self.report_project(data, now);
         self.machine.data_use(None).record(&mut data.policy, &mut data.lineage);
-        if self.machine.is_hand_run() {
+        if self.machine.specs.is_hand_run() {
             // The copy has been set aside.
             (data.lineage, data.last_version) = (None, None);
         }
@@ -256,7 +256,8 @@ impl Task {
 
     /// Returns when [`Task::advance`] must next be called.
     pub(super) fn deadline(&self, now: u64) -> Option<u64> {
-        let earliest = if self.machine.awaited_archive().is_some() { now + DOWNLOAD_POLL_INTERVAL_MS } else { now };
+        let earliest =
+            if self.machine.inputs.awaited_archive().is_some() { now + DOWNLOAD_POLL_INTERVAL_MS } else { now };
         let machine = self.machine.deadline(now).map(|deadline| deadline.max(earliest));
         let job = self.jobs.values().map(|(ends_at, _)| *ends_at).min();
         let process = self.process.as_ref().and_then(|process| {
@@ -287,7 +288,7 @@ impl Task {
             unix_ms,
             window_time_ms: unix_ms,
         });
-        self.machine.set_obstacle((!host.has_runtime).then(|| (Waiting::Runtime, NO_RUNTIME.to_owned())));
+        self.machine.obstacle = (!host.has_runtime).then(|| (Waiting::Runtime, NO_RUNTIME.to_owned()));
     }
 
     fn report_project(&mut self, data: &mut Data, now: u64) {
@@ -302,7 +303,7 @@ impl Task {
     }
 
     fn check_health(&mut self, host: &Host) {
-        let (Some(process), Some(_)) = (&self.process, self.machine.spec_to_check()) else { return };
+        let (Some(process), Some(_)) = (&self.process, self.machine.process.spec_to_check()) else { return };
         if process.has_hung(host.now) {
             self.failures.push((process.spec.revision, host.unix_ms));
             self.machine.apply_verdict(HealthVerdict::Unhealthy("no response".to_owned()), host.now);
@@ -340,10 +341,10 @@ impl Task {
             return;
         }
         self.has_label_change = false;
-        let Some(process) = &self.process else { return self.machine.retry_now() };
-        let Some(spec) = self.machine.spec_to_render_again() else { return };
+        let Some(process) = &self.process else { return self.machine.process.retry_now() };
+        let Some(spec) = self.machine.process.lasting_run().map(Run::spec) else { return };
         if host.render(app.contents(spec.version)).is_ok_and(|rendered| rendered != process.rendered) {
-            self.machine.restart_for_labels(host.now);
+            self.machine.process.restart_for_labels(host.now);
         }
     }
 
@@ -404,7 +405,7 @@ impl Task {
     /// Starts the preparations that the machine asks for, and cancels all others. A job reads its inputs at its start.
     fn update_jobs(&mut self, host: &Host, app: &App) {
         let mut previous = std::mem::take(&mut self.jobs);
-        for job in self.machine.prepare_jobs() {
+        for job in self.machine.specs.prepare_jobs() {
             let start = || (host.now + host.prepare_ms, self.prepare(job.spec, host, app).map(drop));
             let job_state = previous.remove(&job.id).unwrap_or_else(start);
             self.jobs.insert(job.id, job_state);
@@ -420,7 +421,7 @@ impl Task {
         desired.lease = desired.lease.max(process.desired.lease);
         if process.is_working(now)
             && desired.stop.is_some()
-            && !self.machine.is_finished()
+            && !self.machine.process.is_finished()
             && host.level >= longshore_wire::level::SAFE_CHANGES
         {
             let successor = self.prepare(self.machine.spec(), host, app);

@@ -111,7 +111,7 @@ impl Actor {
                     let Some(task) = self.tasks.get_mut(&id) else { continue };
                     if is_winding_down {
                         // The task was asked to stop, so exit code 0 does not mean that its work is complete.
-                        task.machine.interrupt(0, boot_ms());
+                        task.machine.process.interrupt(0, boot_ms());
                     }
                     let app = task.machine.run().map(|run| run.spec().app.clone()).unwrap_or_default();
                     task.data.handle_exit(&task.machine, &self.context, &outcome).await;
@@ -161,12 +161,12 @@ impl Actor {
             } else {
                 None
             };
-            task.machine.set_obstacle(obstacle);
+            task.machine.obstacle = obstacle;
             match task.tick(now) {
                 // If the check fails, the task observes the eviction of its archive, and waits for a new copy.
                 Some(Action::Start) if task.poll_archive_check() != Some(true) => {}
                 Some(Action::Start) if task.lacks_secrets().await => {
-                    task.machine.await_resend();
+                    task.machine.process.await_resend();
                     self.context.sockets.supervisor_wakeup().notify_one();
                 }
                 Some(Action::Start) => {
@@ -244,7 +244,7 @@ impl Actor {
                 self.shutdown_waiters.get_or_insert_default().push(done);
                 for task in self.tasks.values_mut() {
                     let own_timeout = task.machine.run().map_or(0, |run| stop_timeout_ms(run.spec()));
-                    task.machine.interrupt(millis(grace).min(own_timeout), boot_ms());
+                    task.machine.process.interrupt(millis(grace).min(own_timeout), boot_ms());
                     task.project.abandon();
                 }
             }
@@ -264,11 +264,11 @@ impl Actor {
     }
 
     pub(super) fn runtimes_in_use(&self) -> RuntimeUse {
-        RuntimeUse::new(self.machines().map(TaskMachine::own_spec))
+        RuntimeUse::new(self.machines().map(|machine| machine.specs.own()))
     }
 
     fn archives_in_use(&self) -> BTreeSet<Digest> {
-        let specs = self.machines().flat_map(|machine| machine.specs().chain(machine.startable_specs()));
+        let specs = self.machines().flat_map(|machine| machine.specs_in_use().chain(machine.specs.startable()));
         specs.map(|spec| spec.digest).collect()
     }
 
@@ -307,24 +307,26 @@ impl Actor {
         self.context.archives.set_needed(self.archives_in_use());
         send_if_changed(
             &self.context.data.in_use,
-            self.machines().flat_map(TaskMachine::specs).map(data_key).collect(),
+            self.machines().flat_map(TaskMachine::specs_in_use).map(data_key).collect(),
         );
-        let active = self.machines().filter(|it| it.run().is_some() || it.has_containers() || !it.is_finished());
-        send_if_changed(&self.context.data.active, active.flat_map(TaskMachine::specs).map(data_key).collect());
+        let active =
+            self.machines().filter(|it| it.run().is_some() || it.project.has_containers() || !it.process.is_finished());
+        send_if_changed(&self.context.data.active, active.flat_map(TaskMachine::specs_in_use).map(data_key).collect());
         send_if_changed(&self.context.runtimes.archives_in_use, Some(self.archives_in_use()));
         send_if_changed(&self.context.runtimes.in_use, self.runtimes_in_use());
         send_if_changed(&self.statuses, self.tasks.values().map(|task| task.status(now)).collect());
-        let containers = self.tasks.iter().map(|(id, task)| (id.clone(), task.machine.containers().to_vec()));
+        let containers =
+            self.tasks.iter().filter_map(|(id, task)| Some((id.clone(), task.machine.run()?.containers().to_vec())));
         send_if_changed(&self.containers, containers.filter(|(_, containers)| !containers.is_empty()).collect());
         let leased = || self.machines().filter(|machine| machine.needs_lease());
         let tasks = leased().map(TaskMachine::spec).map(|spec| (spec.task.clone(), spec.revision)).collect();
-        let shortest_length = leased().filter_map(TaskMachine::lease_length).min().unwrap_or_default();
+        let shortest_length = leased().filter_map(|machine| machine.process.lease_length()).min().unwrap_or_default();
         send_if_changed(&self.required_leases, RequiredLeases { tasks, shortest_length });
     }
 }
 
 fn summarize(task: &Task, runtimes: &Runtimes) -> TaskSummary {
-    let missing_runtime = runtimes.wait_reason(&task.machine.own_spec().runtime);
+    let missing_runtime = runtimes.wait_reason(&task.machine.specs.own().runtime);
     TaskSummary::new(&task.machine, task.status(boot_ms()), missing_runtime)
 }
 

@@ -28,7 +28,7 @@ struct TaskFile {
 
 /// Encodes a task as the content of `task.json`, in the oldest format version that can represent it.
 pub(super) fn serialize(task: &TaskMachine) -> io::Result<Vec<u8>> {
-    let is_needed = |level| task.specs().any(|spec| spec.level() >= level);
+    let is_needed = |level| task.specs_in_use().any(|spec| spec.level() >= level);
     let format = FORMAT_VERSIONS.into_iter().find(|(level, _)| is_needed(*level)).map_or(1, |(_, format)| format);
     Ok(serde_json::to_vec_pretty(&TaskFile { format, task: task.clone().into() })?)
 }

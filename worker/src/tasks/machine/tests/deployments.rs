@@ -110,12 +110,16 @@ impl Site {
             });
             self.machine.advance_schedule(now);
             let action = tick(&mut self.machine, now);
-            let job = self.machine.prepare_jobs().next().map(|job| job.id);
+            let job = self.machine.specs.prepare_jobs().next().map(|job| job.id);
             if action == Some(Action::Start) {
                 self.starts.push(self.machine.start_run(now).spec().version);
                 self.machine.run_mut().unwrap().record_guard_status(None, now);
             } else if let Some(id) = job {
-                self.machine.finish_preparation(id, self.prepare_error.map_or(Ok(()), |error| Err(error.into())), now);
+                self.machine.specs.finish_preparation(
+                    id,
+                    self.prepare_error.map_or(Ok(()), |error| Err(error.into())),
+                    now,
+                );
             } else if !self.is_slow_to_stop && self.machine.run().is_some_and(|run| run.stop_reason().is_some()) {
                 self.machine.finish_run(exited(143), now);
             } else {
@@ -175,7 +179,7 @@ fn old_process_runs_until_the_new_version_is_downloaded_and_prepared() {
     site.deploy(deployment(2, 5));
     assert_eq!((site.status().revision, site.status().state), (5, TaskState::Running));
     for (elapsed, bytes) in [(0, 100), (5000, 5100), (6000, 9000)] {
-        site.machine.record_download(bytes, 10_000, site.now + elapsed);
+        site.machine.inputs.record_download(bytes, 10_000, site.now + elapsed);
     }
     let download = site.progress().change.unwrap().download;
     assert_eq!(download, Some(Download { bytes: 5100, size: 10_000, bytes_per_second: 1000 }));
@@ -187,7 +191,7 @@ fn old_process_runs_until_the_new_version_is_downloaded_and_prepared() {
 
     site.prepare_error = None;
     site.is_slow_to_stop = true;
-    site.machine.labels_changed();
+    site.machine.specs.labels_changed();
     site.settle();
     assert_eq!(
         (site.phase(), site.progress().version, site.progress().started_revision),
@@ -203,12 +207,12 @@ fn result_of_a_preparation_with_earlier_labels_is_ignored() {
     let mut machine = Site::running(deployment(1, 1)).machine;
     machine.deploy(deployment(2, 5), 20_000);
     tick(&mut machine, 20_000);
-    let id = machine.prepare_jobs().next().unwrap().id;
-    machine.labels_changed();
+    let id = machine.specs.prepare_jobs().next().unwrap().id;
+    machine.specs.labels_changed();
     tick(&mut machine, 20_000);
-    machine.finish_preparation(id, Ok(()), 20_000);
+    machine.specs.finish_preparation(id, Ok(()), 20_000);
     tick(&mut machine, 20_000);
-    assert_eq!((stop_deadlines(&machine), machine.prepare_jobs().count()), (None, 1));
+    assert_eq!((stop_deadlines(&machine), machine.specs.prepare_jobs().count()), (None, 1));
 }
 
 #[test]
@@ -293,7 +297,7 @@ fn process_with_unchanged_watched_files_runs_on_from_its_old_archive() {
     site.archives.insert(Digest([2; 32]));
     site.settle();
     assert_eq!((site.phase(), site.progress().version, site.progress().last_good_version), (None, 2, None));
-    assert_eq!(site.machine.spec_to_render_again().unwrap().version, 1);
+    assert_eq!(site.machine.process.lasting_run().unwrap().spec().version, 1);
     site.reboot();
     assert_eq!((&site.starts[..], site.status().restarts), (&[1, 2][..], 1));
 }

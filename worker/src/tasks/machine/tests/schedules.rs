@@ -188,7 +188,7 @@ fn exclusive_task_runs_only_granted_ticks() {
     assert!(!runs_at(&mut machine, START_MS + HOUR_MS));
     machine.handle_claim_response(Err(Failure::new(Code::NoQuorum, "no response")));
     assert!(!runs_at(&mut machine, START_MS + HOUR_MS + 1));
-    assert_eq!(reload(&machine).pending_claim(), machine.claim_to_send(0));
+    assert_eq!(reload(&machine).scheduled.claim(machine.spec()), machine.claim_to_send(0));
     machine.handle_claim_response(Ok(()));
     assert!(runs_at(&mut machine, START_MS + HOUR_MS + 2));
 }

@@ -74,18 +74,18 @@ impl Actor {
             None => TaskMachine::new(deployment.clone()),
         };
         // If the record cannot be read, the task's start fails and says why.
-        if machine.may_inherit(&deployment)
+        if machine.specs.may_inherit(&deployment)
             && let Ok(Some(lineage)) = self.context.lineage(&deployment.spec).await
         {
-            machine.inherit_last_good(&lineage, &deployment);
+            machine.specs.inherit_last_good(&lineage, &deployment);
         }
-        let needed = secrets::versions(machine.startable_specs());
+        let needed = secrets::versions(machine.specs.startable());
         if !needed.is_empty() {
             let requested = needed.iter().filter(|(name, version)| mentioned.get(name) == Some(version));
             let stored = self.store_secrets(&id, values, requested.cloned().collect()).await?;
             // The owner does not send these values, so waiting for it to resend them would never end.
             let lost = needed.difference(&stored).filter(|(name, _)| !mentioned.contains_key(name));
-            machine.update_all_secrets(&lost.map(|(name, _)| (name.clone(), NO_SECRET_VALUE)).collect());
+            machine.specs.update_secrets(&lost.map(|(name, _)| (name.clone(), NO_SECRET_VALUE)).collect());
         }
         self.commit(machine).await
     }
@@ -116,7 +116,7 @@ impl Actor {
         let id = machine.spec().task.clone();
         let task = self.tasks.entry(id.clone()).or_insert_with(|| Task::new(machine.clone(), &self.context));
         let previous = std::mem::replace(&mut task.machine, machine);
-        if previous.is_orphan() {
+        if previous.specs.is_orphan() {
             task.reopen_socket();
         }
         task.observe(self.offline_since, boot_ms());
@@ -155,8 +155,8 @@ impl Actor {
     async fn stop_task(&mut self, id: &TaskId, grace: Option<u64>, recorded_losses: Option<EventLosses>, epoch: Epoch) {
         let Some(task) = self.tasks.get_mut(id) else { return };
         let grace = grace.or(task.machine.run().map(|run| stop_timeout_ms(run.spec()))).unwrap_or(0);
-        task.machine.set_recorded_losses(recorded_losses);
-        task.machine.stop(grace.min(MAX_STOP_TIMEOUT_MS), boot_ms());
+        task.machine.losses.recorded = recorded_losses;
+        task.machine.process.stop(grace.min(MAX_STOP_TIMEOUT_MS), boot_ms());
         let _ = task.save().await;
         let dir = self.context.data_dir.task_dir(id);
         let revision = task.machine.spec().revision;

@@ -32,7 +32,7 @@ impl DataWatch {
 
     /// When [`Self::poll`] must be called next.
     pub(super) fn deadline(&self, machine: &TaskMachine) -> Option<u64> {
-        let is_kept = machine.spec().data.policy != DataPolicy::Scratch && !machine.is_orphan();
+        let is_kept = machine.spec().data.policy != DataPolicy::Scratch && !machine.specs.is_orphan();
         (is_kept && (machine.run().is_some() || self.next_poll == 0)).then_some(self.next_poll)
     }
 
@@ -48,7 +48,7 @@ impl DataWatch {
     /// Notices that an app has removed its own files. After a crash, and of pinned data, they count as lost.
     pub(super) async fn handle_exit(&mut self, machine: &TaskMachine, context: &Arc<Context>, outcome: &RunOutcome) {
         if let RunOutcome::Exited { code, .. } = outcome {
-            let is_clean = *code == Some(0) || machine.is_stopping_cleanly();
+            let is_clean = *code == Some(0) || machine.process.is_stopping_cleanly();
             let may_tidy_up = is_clean && machine.spec().data.policy != DataPolicy::Pinned;
             let inspection = match code {
                 _ if may_tidy_up => Inspection::Exit,

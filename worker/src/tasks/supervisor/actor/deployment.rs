@@ -50,7 +50,7 @@ impl DeploymentDriver {
     pub(super) fn feed(&mut self, machine: &mut TaskMachine, offline_since: Option<u64>, now: u64) {
         if self.labels.has_changed().unwrap_or(false) {
             self.labels.mark_unchanged();
-            machine.labels_changed();
+            machine.specs.labels_changed();
         }
         self.collect_results(machine, now);
         let archives = &self.context.archives;
@@ -61,23 +61,23 @@ impl DeploymentDriver {
             unix_ms: unix_ms(),
             window_time_ms: self.context.cluster_clock.unix_ms(),
         });
-        if let Some(digest) = machine.awaited_archive() {
+        if let Some(digest) = machine.inputs.awaited_archive() {
             if let Some((bytes, size)) = archives.download_progress(digest) {
-                machine.record_download(bytes, size, now);
+                machine.inputs.record_download(bytes, size, now);
             }
             if let Some((failed_at, reason)) = archives.recent_download_failure(digest) {
-                machine.record_download_failure(failed_at, reason);
+                machine.inputs.record_download_failure(failed_at, reason);
             }
         }
     }
 
     /// Starts the jobs that the state machine requires, and cancels all others.
     pub(super) fn update_jobs(&mut self, machine: &TaskMachine) {
-        self.preparations.retain(|id, _| machine.prepare_jobs().any(|job| job.id == *id));
-        for job in machine.prepare_jobs() {
+        self.preparations.retain(|id, _| machine.specs.prepare_jobs().any(|job| job.id == *id));
+        for job in machine.specs.prepare_jobs() {
             self.preparations.entry(job.id).or_insert_with(|| RunningPreparation::start(job, &self.context));
         }
-        if !machine.is_hand_run() || !self.preparations.is_empty() {
+        if !machine.specs.is_hand_run() || !self.preparations.is_empty() {
             self.note = None;
         }
         let lost_archive = machine.archive_to_restore();
@@ -89,25 +89,23 @@ impl DeploymentDriver {
     /// Passes the results of the finished preparations to the state machine, unless they are obsolete.
     fn collect_results(&mut self, machine: &mut TaskMachine, now: u64) {
         self.preparations.retain(|id, preparation| {
-            let Some(task) = machine.prepare_jobs().find(|job| job.id == *id).map(|job| job.spec.task.clone()) else {
-                return false;
-            };
-            machine.record_pull(*id, preparation.pull_progress.load(Ordering::Relaxed), now);
+            let Some(job) = machine.specs.preparation_of(*id) else { return false };
+            job.record_pull(preparation.pull_progress.load(Ordering::Relaxed), now);
             match preparation.result.try_recv() {
                 Err(oneshot::error::TryRecvError::Empty) => return true,
                 Ok(Ok(note)) => {
                     self.note = note.map(DataNote::new);
-                    machine.finish_preparation(*id, Ok(()), now);
+                    machine.specs.finish_preparation(*id, Ok(()), now);
                 }
                 Ok(Err(PrepareError::Failed(reason))) => {
-                    tracing::warn!(%task, reason, "cannot prepare the task's new specification");
-                    machine.finish_preparation(*id, Err(reason), now);
+                    tracing::warn!(task = %machine.spec().task, reason, "cannot prepare the task's new specification");
+                    machine.specs.finish_preparation(*id, Err(reason), now);
                 }
-                Ok(Err(PrepareError::SecretsLost)) => machine.await_resend(),
+                Ok(Err(PrepareError::SecretsLost)) => machine.process.await_resend(),
                 // The state machine observes the eviction, and waits for a new copy.
                 Ok(Err(PrepareError::ArchiveLost)) => {}
                 Err(oneshot::error::TryRecvError::Closed) => {
-                    machine.finish_preparation(*id, Err("the preparation panicked".to_owned()), now);
+                    machine.specs.finish_preparation(*id, Err("the preparation panicked".to_owned()), now);
                 }
             }
             false

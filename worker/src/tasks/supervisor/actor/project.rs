@@ -87,24 +87,22 @@ impl ProjectDriver {
     pub(super) fn feed(&mut self, machine: &mut TaskMachine) {
         if let Some(Progress::Done { left, ending, is_left_down }) = self.progress() {
             if is_left_down {
-                machine.mark_left_down();
+                machine.adoption.mark_left_down();
             }
-            ending.iter().for_each(|ending| machine.record_undo(ending));
+            ending.iter().for_each(|ending| machine.specs.record_undo(ending));
             self.record = left.map(|record| *record);
             self.take_down = None;
         }
-        if self.has_adopted {
-            machine.mark_adopted();
-        }
+        machine.adoption.has_adopted |= self.has_adopted;
         self.update_relays();
-        machine.set_leftovers(match &self.record {
+        machine.project.leftovers = match &self.record {
             None => Leftovers::Nothing,
             // A newer command must not start a run beside it.
             Some(_) if self.take_down.is_some() => Leftovers::Unwanted,
             Some(_) if !self.is_wanted_by(machine) => Leftovers::Unwanted,
             Some(record) if record.has_containers => Leftovers::Containers,
             Some(_) => Leftovers::Networks,
-        });
+        };
     }
 
     fn update_relays(&mut self) {
@@ -118,7 +116,7 @@ impl ProjectDriver {
 
     fn is_wanted_by(&self, machine: &TaskMachine) -> bool {
         let fits = self.record.as_ref().is_some_and(|record| record.fits(machine.spec()));
-        !self.is_abandoned && (fits || machine.is_orphan())
+        !self.is_abandoned && (fits || machine.specs.is_orphan())
     }
 
     fn progress(&self) -> Option<Progress> {
@@ -137,7 +135,7 @@ impl ProjectDriver {
     /// Completes the plan of a project's run, and records that the project may now have containers.
     pub(super) async fn begin_run(&mut self, machine: &TaskMachine, plan: &mut RunPlan) -> io::Result<()> {
         let Some(mut project) = plan.project.clone() else { return Ok(()) };
-        project.startup = machine.startup();
+        project.startup = machine.project.startup(&machine.specs, &machine.process);
         self.note.send_replace(None);
         let spec = machine.spec().clone();
         project.holds_adoption = machine.holds_adoption();
@@ -154,12 +152,12 @@ impl ProjectDriver {
     /// Takes the project down in the background, however long its engine is away.
     pub(super) fn take_down(&mut self, machine: &TaskMachine) {
         let (None, Some(record)) = (&self.take_down, self.record.clone()) else { return };
-        let purpose = match machine.is_leaving() {
-            false if machine.is_hand_run() => Purpose::Undo,
+        let purpose = match machine.process.stop_requested {
+            false if machine.specs.is_hand_run() => Purpose::Undo,
             false if self.is_wanted_by(machine) => Purpose::Rest,
             _ => Purpose::Leave,
         };
-        let has_passed = machine.has_passed_adoption();
+        let has_passed = machine.adoption.has_passed();
         let ((sender, progress), context) = (watch::channel(Progress::Running), Arc::clone(&self.context));
         let (note, mut attempts) = (self.note.clone(), JoinSet::new());
         attempts.spawn(async move {

@@ -20,10 +20,10 @@ impl Task {
         let specs = Vec::from_iter(running.into_iter().chain(self.machine.specs_with_secrets()));
         self.services.update_listeners(&specs).await;
         if let Err(reason) = self.services.check_addresses() {
-            self.machine.fail_run(reason, now);
+            self.machine.process.fail_run(reason, now);
         }
         self.services.identify_cgroup();
-        self.machine.count_dropped(self.services.take_discarded(), DISCARD_CAUSE);
+        self.machine.losses.count_dropped(self.services.take_discarded(), DISCARD_CAUSE);
     }
 
     /// Publishes the services of the version that the task runs, and whether they take new connections.
@@ -40,13 +40,13 @@ impl Task {
         };
         let spec = self.machine.run().map_or(self.machine.spec(), Run::spec);
         // Scheduled tasks may take turns at a port.
-        if self.machine.is_finished() || spec.settings.schedule.is_some() {
+        if self.machine.process.is_finished() || spec.settings.schedule.is_some() {
             self.services.release_served_ports();
         }
         // The services of a project outlive its runs, and each takes connections for itself. The flow's own health
         // check, and its readiness, stand for all of them, unless one service is known to be the cause.
         let has_own_check = spec.settings.health.is_some() || spec.settings.ready != Ready::After(0);
-        let is_taken_out = self.machine.is_finished()
+        let is_taken_out = self.machine.process.is_finished()
             || spec.paused
             || matches!(node_state, NodeState::Stopping | NodeState::Stopped)
             || (has_own_check && !self.machine.run().is_some_and(Run::has_service_in_trouble));

@@ -148,15 +148,14 @@ impl Task {
         }
         self.labels.mark_unchanged();
         if self.machine.run().is_none() {
-            return self.machine.retry_now();
+            return self.machine.process.retry_now();
         }
-        let (Some(spec), Some(_)) = (self.machine.spec_to_render_again().cloned(), self.render_fingerprint) else {
-            return;
-        };
+        let (Some(run), Some(_)) = (self.machine.process.lasting_run(), self.render_fingerprint) else { return };
+        let spec = run.spec().clone();
         let context = Arc::clone(&self.context);
         let Ok(result) = blocking(move || Ok(render_templates(&spec, &context))).await else { return };
         if result.as_ref().is_ok_and(|new| render::fingerprint(new) != self.render_fingerprint) {
-            self.machine.restart_for_labels(boot_ms());
+            self.machine.process.restart_for_labels(boot_ms());
         }
         if let Some(run) = self.machine.run_mut() {
             run.render_error = result.map_or_else(|error| Some(format!("the templates fail to render with the new labels, so the task keeps its old values and cannot restart: {error}")), |rendered| rendered.warning);
@@ -197,7 +196,7 @@ impl Task {
                     }
                     (None, Condition::Normal) => {}
                     (None, Condition::Restarted(crashes)) => self.machine.record_crashes(crashes, now),
-                    (None, Condition::Failed(reason)) => self.machine.fail_run(reason, now),
+                    (None, Condition::Failed(reason)) => self.machine.process.fail_run(reason, now),
                 }
             }
         }
@@ -229,7 +228,7 @@ impl Task {
         if let Some(verdict) = self.monitor.as_mut().and_then(HealthMonitor::take_verdict) {
             self.machine.apply_verdict(verdict, now);
         }
-        let needs_checks = self.machine.spec_to_check().is_some();
+        let needs_checks = self.machine.process.spec_to_check().is_some();
         self.monitor.take_if(|monitor| !needs_checks || monitor.has_panicked());
         if needs_checks
             && self.monitor.is_none()
@@ -312,7 +311,7 @@ impl Task {
             }
         }
         let intake = match self.machine.run().map(Run::state) {
-            _ if self.machine.is_finished() => IntakeState::Closed,
+            _ if self.machine.process.is_finished() => IntakeState::Closed,
             Some(TaskState::Starting) => IntakeState::Starting,
             Some(TaskState::Running) => IntakeState::Ready,
             _ => IntakeState::Deferred,
@@ -332,7 +331,7 @@ impl Task {
         let specs = self.machine.specs_with_secrets();
         let is_finished = specs.is_empty();
         let needed = secrets::versions(specs);
-        if self.stored_secrets.as_ref() == Some(&needed) || self.machine.is_orphan() {
+        if self.stored_secrets.as_ref() == Some(&needed) || self.machine.specs.is_orphan() {
             return;
         }
         let dir = self.context.data_dir.task_dir(&self.id());
@@ -378,7 +377,7 @@ impl Task {
     /// Updates the record of the data directory if the task's use of it has changed.
     async fn record_data_use(&mut self) -> io::Result<()> {
         let usage = self.machine.data_use(self.context.fence.state().cluster_id);
-        if self.recorded_use.as_ref() != Some(&usage) && !self.machine.is_orphan() {
+        if self.recorded_use.as_ref() != Some(&usage) && !self.machine.specs.is_orphan() {
             let (context, task, app) = (Arc::clone(&self.context), self.id(), self.machine.spec().app.clone());
             self.recorded_use =
                 Some(blocking(move || context.data.record_use(&task, &app, &usage).map(|()| usage)).await?);
@@ -389,7 +388,7 @@ impl Task {
     /// Writes the task file if its content has changed.
     pub(super) async fn save(&mut self) -> io::Result<()> {
         let content = record::serialize(&self.machine)?;
-        if content != self.saved_content && !self.machine.is_orphan() {
+        if content != self.saved_content && !self.machine.specs.is_orphan() {
             let task = self.id();
             let copy = content.clone();
             let dir = self.context.data_dir.task_dir(&task);

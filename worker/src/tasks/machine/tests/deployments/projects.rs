@@ -18,6 +18,10 @@ fn project(version: u8, revision: u64) -> Deployment {
     deployment
 }
 
+fn next_startup(machine: &TaskMachine) -> Startup {
+    machine.project.startup(&machine.specs, &machine.process)
+}
+
 impl Site {
     /// Reports the state and the number of failures of the services `db` and `printer`.
     fn report(&mut self, db: (ServiceState, u32), printer: (ServiceState, u32)) {
@@ -34,7 +38,7 @@ impl Site {
         };
         let services = [condition("db", db), condition("printer", printer)].into();
         let report = ProjectReport { up: condition("", (Up, 0)).1, services, ..ProjectReport::default() };
-        self.machine.set_leftovers(Leftovers::Containers);
+        self.machine.project.leftovers = Leftovers::Containers;
         self.machine.record_report(report, true, self.now);
         self.settle();
     }
@@ -138,17 +142,17 @@ fn only_a_stop_and_task_restart_remove_the_containers() {
     for (revision, keeps_containers, startup) in [(3, true, Startup::Up), (4, false, Startup::Restart)] {
         site.deploy(Deployment { restart_revision: revision, keeps_containers, ..project(1, revision) });
         assert!(site.machine.run().unwrap().desired_state().keeps_containers);
-        assert_eq!(reload(&site.machine).startup(), startup);
+        assert_eq!(next_startup(&reload(&site.machine)), startup);
         site.exit(0);
     }
-    site.machine.stop(1000, site.now);
+    site.machine.process.stop(1000, site.now);
     assert!(!site.machine.run().unwrap().desired_state().keeps_containers);
 
     // The power fails before the launcher has finished.
     site.machine = reload(&site.machine);
     site.machine.finish_run(exited(None), 0);
     for (remains, action) in [(Leftovers::Containers, Action::TakeDown), (Leftovers::Nothing, Action::Remove)] {
-        site.machine.set_leftovers(remains);
+        site.machine.project.leftovers = remains;
         assert_eq!(tick(&mut site.machine, 0), Some(action));
     }
 }
@@ -161,7 +165,7 @@ fn project_that_must_not_run_twice_is_only_watched_after_a_boot() {
     site.report((Up, 0), (Up, 0));
     site.machine.finish_run(exited(None), site.now);
     site.wait(1000);
-    assert_eq!((site.machine.startup(), site.starts.len()), (Startup::Watch, 2));
+    assert_eq!((next_startup(&site.machine), site.starts.len()), (Startup::Watch, 2));
 }
 
 #[test]

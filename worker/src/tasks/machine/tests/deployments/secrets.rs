@@ -86,7 +86,7 @@ fn lost_secrets_file_is_requested_again_without_losing_the_active_version() {
     let staged = with_secret(in_window(deployment(2, 5)), 1);
     site.deploy(staged.clone());
     site.machine.finish_run(exited(1), site.now);
-    site.machine.await_resend();
+    site.machine.process.await_resend();
     site.wait(5000);
     assert_eq!((site.status().revision, &site.starts[..]), (0, &[1][..]));
     site.deploy(staged);
