@@ -281,8 +281,7 @@ impl TaskMachine {
         let deadlines = [
             self.process.deadline(now),
             self.process.timer.deadline(self.specs.pending_trial(&self.inputs)).filter(|time| *time > now),
-            (self.spec().settings.schedule.is_some() && self.scheduled.has_had_schedule)
-                .then(|| self.scheduled.deadline(now)),
+            self.spec().settings.schedule.is_some().then(|| self.scheduled.deadline(now)),
             self.inputs.deadline(now),
             self.timing.deadline(now),
             self.specs.preparation.deadline(now),

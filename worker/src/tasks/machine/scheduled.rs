@@ -123,11 +123,12 @@ impl ScheduledJob {
     /// Advances to the given wall-clock time, and marks a run as due if a tick has passed or an operator requested one.
     /// The task fails if this worker cannot parse its schedule.
     pub(super) fn advance(&mut self, spec: &TaskSpec, process: &mut Process, time: u64, zone: &LocalZone) {
-        if process.is_finished() || !self.has_had_schedule {
+        if process.is_finished() {
             return;
         }
         self.wall_time = time;
         let Some(schedule) = &spec.settings.schedule else { return };
+        self.has_had_schedule = true;
         let phase = match &process.run {
             None => Phase::Idle,
             Some(run) if run.is_confirmed && run.kind() == Kind::Scheduled => Phase::Running,
@@ -208,7 +209,7 @@ impl ScheduledJob {
 
     /// Whether the task has a schedule, and neither a tick nor an operator has made a run due.
     pub(super) const fn awaits_tick(&self, spec: &TaskSpec) -> bool {
-        self.has_had_schedule && spec.settings.schedule.is_some() && self.due.is_none()
+        spec.settings.schedule.is_some() && self.due.is_none()
     }
 
     /// Returns the request for permission that the cluster must grant before the due run starts, if any.

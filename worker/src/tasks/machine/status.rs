@@ -37,8 +37,7 @@ impl TaskMachine {
             since_ms: self.since.map_or(0, |(_, since)| since),
             message: self.with_warnings(message, &delivery).map(Into::into),
             health: spec.settings.health.as_ref().map(|_| self.process.history.health.clone()),
-            schedule: (spec.settings.schedule.is_some() && self.scheduled.has_had_schedule)
-                .then(|| self.scheduled.status(spec)),
+            schedule: spec.settings.schedule.is_some().then(|| self.scheduled.status(spec)),
             partitions: partitions.into_iter().collect(),
             deployment: Some(Box::new(self.deployment_status(now))),
             delivery: (!is_default(&delivery)).then(|| Box::new(delivery)),

@@ -213,3 +213,15 @@ fn a_run_fails_at_its_timeout_or_when_it_cannot_start() {
     let failures: Vec<_> = results.into_iter().map(|result| result.failure.unwrap().to_string()).collect();
     assert_eq!(failures, ["timed out after 1m", "no engine"]);
 }
+
+#[test]
+fn task_whose_file_was_lost_during_a_run_keeps_to_its_schedule() {
+    let spec = with_cron("0 * * * *");
+    let orphan = TaskMachine::orphan(&spec.task, None, 0);
+    let mut machine = TaskMachine { adoptable_revision: Some(spec.revision), ..orphan };
+    machine.start(spec, 0);
+    machine.advance_schedule(START_MS + MINUTE_MS);
+    assert_eq!(stop_deadlines(&machine), None, "the run is adopted");
+    machine.finish_run(exited(0), 0);
+    assert_eq!([2 * MINUTE_MS, HOUR_MS].map(|time| runs_at(&mut machine, START_MS + time)), [false, true]);
+}
