@@ -17,6 +17,7 @@ pub mod compose;
 pub mod credential;
 pub mod data_tar;
 mod digest;
+mod dotenv;
 mod error;
 pub mod image;
 mod input;
@@ -44,6 +45,7 @@ pub use app_toml::diagnostics::{key_at as toml_key_at, reword as reword_toml_err
 pub use app_toml::toml_to_json;
 pub use backup::ArchiveDir;
 pub use digest::Hashing;
+pub use dotenv::Dotenv;
 pub use error::ArchiveError;
 pub use manifest::parse as parse_manifest;
 pub use pack::{

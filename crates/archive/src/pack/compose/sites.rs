@@ -1,6 +1,7 @@
 //! Checks the project that each site directory makes of the app.
 
 use super::{Project, interpolate};
+use crate::Dotenv;
 use crate::app_toml::PackImages;
 use crate::compose::{self, entries};
 use crate::site::SITE_FILE;
@@ -109,10 +110,8 @@ impl Project<'_> {
             return Err(format!("{dir}/{name} would be ignored; rename it to {SITE_FILE}"));
         }
         // Compose ignores that variable once it is given a file.
-        let dotenv = fs::read_to_string(self.root.join(if has(".env") { dir } else { "" }).join(".env"));
-        let sets_files = |line: &str| line.trim_start_matches("export").trim_start().starts_with("COMPOSE_FILE");
-        let has_variable =
-            self.settings.env.contains_key("COMPOSE_FILE") || dotenv.is_ok_and(|it| it.lines().any(sets_files));
+        let dotenv = Dotenv::read(&self.root.join(dir)).or_else(|| Dotenv::read(&self.root)).unwrap_or_default();
+        let has_variable = self.settings.env.contains_key("COMPOSE_FILE") || dotenv.defines("COMPOSE_FILE");
         if has(SITE_FILE) && has_variable && self.settings.compose.is_empty() {
             return Err(format!(
                 "{dir}/{SITE_FILE} cannot be combined with COMPOSE_FILE; name the files in `compose` in app.toml"
