@@ -69,6 +69,18 @@ pub struct Edit {
     pub replaces: bool,
 }
 
+impl Edit {
+    /// Returns an edit whose value Compose merges with the app's.
+    pub fn merge(path: &[&str], value: Value) -> Self {
+        Self { path: path.iter().map(|key| (*key).to_owned()).collect(), value, replaces: false }
+    }
+
+    /// Returns an edit whose value takes the place of the app's. Null removes the key.
+    pub fn replace(path: &[&str], value: Value) -> Self {
+        Self { replaces: true, ..Self::merge(path, value) }
+    }
+}
+
 /// A file that an old container has mounted, and that differs from the app's.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountedFile {

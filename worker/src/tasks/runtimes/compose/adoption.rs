@@ -14,9 +14,12 @@ mod files;
 mod import;
 mod keys;
 mod leftovers;
+mod mounts;
+mod networks;
 mod record;
 mod refusals;
 mod settings;
+mod spelling;
 mod undo;
 
 pub(crate) use record::Adoption;
@@ -125,7 +128,7 @@ impl Project {
                 // The old project no longer runs as it did.
                 Some(begun) => begun.changes,
                 None => {
-                    let verdict = self.compare(launch, old, (new, &copies)).await?.judge(&self.adopt_accept);
+                    let verdict = self.compare(launch, old, (new, &copies)).await?.judge();
                     self.record_refusal(launch, verdict.is_err())?;
                     verdict.map_err(ProjectError::Refused)?
                 }

@@ -1,15 +1,14 @@
-//! What an adoption would change, and whether it is refused for that. Only names are shown, never values.
+//! What an adoption would change, what would keep it, and whether the adoption is refused. Only names are shown, never
+//! values.
 
-use longshore_wire::adoption::ACCEPT_ALL;
-use std::collections::BTreeSet;
+use longshore_wire::adoption::{ACCEPT_ALL, Edit};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fmt;
+use std::path::PathBuf;
 
 /// A refusal describes this many differences, so that its advice is not cut off.
 const MAX_DESCRIBED: usize = 15;
-/// The name of the setting that says which image a service runs.
-pub(super) const IMAGE: &str = "image";
-/// The name of the setting that says how many containers a service has.
-pub(super) const REPLICAS: &str = "replicas";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
@@ -40,17 +39,43 @@ pub(super) struct Difference {
     pub(super) context: String,
 }
 
-#[derive(Debug, Default)]
+/// One step that settles a difference. It holds secrets, and so lacks `Debug`.
+pub(super) enum Remedy {
+    /// A key of the site's Compose file.
+    Edit(Edit),
+    /// A copy in the site's directory.
+    Copy(MountedPath),
+    /// An entry of `adopt_accept`, because no site directory can keep the old state.
+    Accept(String),
+}
+
+/// A file or a directory that an old container has mounted, or that is inside one of its mounts.
+pub(super) struct MountedPath {
+    pub(super) service: String,
+    /// Its entry in `adopt_accept`.
+    pub(super) name: String,
+    pub(super) on_machine: PathBuf,
+    pub(super) in_container: PathBuf,
+    /// Where the unpacked app has it, or would.
+    pub(super) in_app: PathBuf,
+    pub(super) is_whole_mount: bool,
+}
+
+#[derive(Default)]
 pub(super) struct Comparison {
-    /// What nobody has asked for.
-    pub(super) differences: BTreeSet<Difference>,
+    /// What nobody has asked for. Each difference has at least one remedy.
+    differences: BTreeMap<Difference, Vec<Remedy>>,
     /// The variables and files that change because `app.toml` sets them.
     pub(super) intended: BTreeSet<Difference>,
 }
 
 /// The differences that `adopt_accept` does not name.
 #[derive(Debug)]
-pub(crate) struct Refusal(BTreeSet<Difference>);
+pub(crate) struct Refusal {
+    differences: Vec<Difference>,
+    /// Whether `app import` would keep any of them.
+    is_importable: bool,
+}
 
 impl Difference {
     pub(super) fn new(kind: Kind, name: &str, context: &str) -> Self {
@@ -58,33 +83,64 @@ impl Difference {
     }
 
     /// Whether `adopt_accept` names it, for all services or as `SERVICE:NAME`.
-    pub(super) fn is_accepted(&self, accepted: &[String]) -> bool {
+    fn is_accepted(&self, accepted: &[String]) -> bool {
         let of_service = format!("{}:{}", self.context, self.name);
         accepted.iter().any(|entry| entry == ACCEPT_ALL || *entry == self.name || *entry == of_service)
     }
 
     /// Returns the entry of `adopt_accept` to suggest. Every service has settings such as `image`, so those are narrow.
-    pub(super) fn accept_entry(&self) -> String {
+    fn accept_entry(&self) -> String {
         if self.kind == Kind::Setting { format!("{}:{}", self.context, self.name) } else { self.name.clone() }
     }
+}
 
-    /// Whether a site directory can make the app equal to the old project here. Later versions must still reach a site,
-    /// so it keeps no image. The options of a log driver cannot be told from the engine's, and may hold a token.
-    pub(super) fn is_importable(&self) -> bool {
-        match self.kind {
-            Kind::Neighbour | Kind::Disk | Kind::Addition => false,
-            Kind::Setting => ![IMAGE, "logging"].contains(&self.name.as_str()),
-            _ => true,
+impl From<Edit> for Remedy {
+    fn from(edit: Edit) -> Self {
+        Self::Edit(edit)
+    }
+}
+
+impl MountedPath {
+    /// Returns an entry of this directory.
+    pub(super) fn join(&self, name: &OsStr) -> Self {
+        Self {
+            service: self.service.clone(),
+            name: format!("{}/{}", self.name.trim_end_matches('/'), name.display()),
+            on_machine: self.on_machine.join(name),
+            in_container: self.in_container.join(name),
+            in_app: self.in_app.join(name),
+            is_whole_mount: false,
         }
     }
 }
 
 impl Comparison {
+    /// Adds a difference. If it has no remedies, it can only be accepted.
+    pub(super) fn add(&mut self, difference: Difference, remedies: impl IntoIterator<Item = impl Into<Remedy>>) {
+        let mut remedies = Vec::from_iter(remedies.into_iter().map(Into::into));
+        if remedies.is_empty() {
+            remedies.push(Remedy::Accept(difference.accept_entry()));
+        }
+        self.differences.entry(difference).or_default().extend(remedies);
+    }
+
+    pub(super) fn add_unimportable(&mut self, difference: Difference) {
+        self.add(difference, None::<Remedy>);
+    }
+
+    pub(super) fn remove_accepted(&mut self, accepted: &[String]) {
+        self.differences.retain(|difference, _| !difference.is_accepted(accepted));
+    }
+
+    pub(super) fn into_remedies(self) -> impl Iterator<Item = Remedy> {
+        self.differences.into_values().flatten()
+    }
+
     /// Describes the intended changes, if there are any.
-    pub(super) fn judge(mut self, accepted: &[String]) -> Result<Option<String>, Refusal> {
-        self.differences.retain(|it| !it.is_accepted(accepted));
+    pub(super) fn judge(self) -> Result<Option<String>, Refusal> {
         if !self.differences.is_empty() {
-            return Err(Refusal(self.differences));
+            let is_importable = self.differences.values().flatten().any(|it| !matches!(it, Remedy::Accept(_)));
+            return Err(Refusal { differences: self.differences.into_keys().collect(), is_importable });
         }
         Ok((!self.intended.is_empty()).then(|| list(self.intended.iter())))
     }
@@ -119,13 +175,13 @@ impl fmt::Display for Difference {
 /// The text names neither the worker nor its project, so that the refusals of like sites are equal.
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let differences = &self.0;
+        let differences = &self.differences;
         write!(f, "the adoption is refused, because it would change {}", list(differences.iter().take(MAX_DESCRIBED)))?;
         if differences.len() > MAX_DESCRIBED {
             write!(f, " and {} more", differences.len() - MAX_DESCRIBED)?;
         }
         write!(f, ". Nothing was stopped.")?;
-        if differences.iter().any(Difference::is_importable) {
+        if self.is_importable {
             write!(f, " To keep the site's settings, run `longshore app import`.")?;
         }
         if differences.iter().any(|it| matches!(it.kind, Kind::Neighbour | Kind::Disk)) {
@@ -143,10 +199,14 @@ mod tests {
     #[test]
     fn every_difference_is_refused_unless_it_is_accepted_for_its_service_or_for_all() {
         let judge = |accepted: &[&str]| {
-            let differences = ["web", "db"].map(|service| Difference::new(Kind::Variable, "VAT", service)).into();
-            let intended = [Difference::new(Kind::Variable, "KEY", "db")].into();
-            let accepted = Vec::from_iter(accepted.iter().map(ToString::to_string));
-            Comparison { differences, intended }.judge(&accepted).map_err(|refusal| refusal.to_string())
+            let mut found = Comparison::default();
+            for service in ["web", "db"] {
+                let edit = Edit::merge(&["services", service, "environment", "VAT"], "7".into());
+                found.add(Difference::new(Kind::Variable, "VAT", service), [edit]);
+            }
+            found.intended.insert(Difference::new(Kind::Variable, "KEY", "db"));
+            found.remove_accepted(&Vec::from_iter(accepted.iter().map(ToString::to_string)));
+            found.judge().map_err(|refusal| refusal.to_string())
         };
         let refusal = judge(&["web:VAT", "other"]).unwrap_err();
         assert!(refusal.contains("would change variable VAT of 'db'. ") && refusal.contains("app import"), "{refusal}");

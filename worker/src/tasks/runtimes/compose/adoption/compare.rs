@@ -1,95 +1,69 @@
-//! Compares a hand-run project's containers and their neighbours with the new model. Changes nothing.
+//! Compares a hand-run project's containers and their neighbours with the new model. Each difference comes with what
+//! would keep it, so a refusal and an import cannot disagree. Changes nothing.
 
-use super::files;
-use super::settings::Settings;
+use super::mounts::{OldMount, find_added_mounts};
+use super::networks::Networks;
+use super::settings::{Change, Inspected, Settings, engine_defaults};
+use super::{files, spelling};
 use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::compose::Project;
 use crate::tasks::runtimes::compose::adapt::Adapted;
 use crate::tasks::runtimes::compose::cli::rendered_text;
 use crate::tasks::runtimes::compose::container::Container;
-use crate::tasks::runtimes::compose::difference::{Comparison, Difference, IMAGE, Kind, REPLICAS};
+use crate::tasks::runtimes::compose::difference::{Comparison, Difference, Kind, Remedy};
 use crate::tasks::runtimes::compose::hand_run::{Copies, HandRun};
 use crate::tasks::runtimes::compose::images::has_same_content;
 use crate::tasks::runtimes::engine::{Error, PROJECT_LABEL, elements};
-use longshore_archive::compose::entries;
-use serde_json::Value;
-use std::collections::BTreeSet;
-
-/// The engine's whole description of an old container. It holds secrets, and so lacks `Debug`.
-pub(super) struct Inspected {
-    pub(super) container: Value,
-    /// Null if the engine has forgotten the image, as the containerd store does when its tag moves.
-    pub(super) image: Value,
-}
+use longshore_archive::Dotenv;
+use longshore_wire::adoption::Edit;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 impl Project {
+    /// Returns the differences that `adopt_accept` does not name.
     pub(super) async fn compare(
         &self,
         launch: &LaunchSpec,
         old: &HandRun,
         (new, copies): (&Adapted, &Copies),
     ) -> Result<Comparison, Error> {
-        let mut differences = BTreeSet::from_iter(self.find_neighbours(old, new, copies).await?);
-        let mut intended = BTreeSet::new();
-        differences.extend(files::find_other_disks(old, copies, &new.mounts.data));
+        let mut found = Comparison::default();
+        let neighbours = self.find_neighbours(old, new, copies).await?;
+        for difference in neighbours.into_iter().chain(files::find_other_disks(old, copies, &new.mounts.data)) {
+            found.add_unimportable(difference);
+        }
+        let networks = Networks { old, new: &new.model, existing: self.engine.get("/networks").call().await? };
+        let project_dir = launch.dir.join(self.project_dir());
+        let services = Services { launch, old, new, networks, project_dir, accepted: &self.adopt_accept };
         for container in old.containers.iter().filter(|container| container.is_replica()) {
-            if let Some(service) = new.model.services.get(container.service()) {
-                let of_mounts =
-                    container.mounts.iter().map(|it| files::compare_mount(old, container.service(), it, new));
-                for found in of_mounts.chain([self.compare_service(launch, container, new).await?]) {
-                    differences.extend(found.differences);
-                    intended.extend(found.intended);
-                }
-                differences.extend(files::find_added_mounts(container, new, launch));
-                if old.is_running() && old.count_replicas(container.service()) != service.replicas() {
-                    differences.insert(Difference::new(Kind::Setting, REPLICAS, container.service()));
-                }
+            if new.model.services.contains_key(container.service()) {
+                services.compare(container, &self.inspect(old, container).await?, &mut found);
             } else if container.may_run() || !old.is_running() {
-                differences.insert(Difference::new(Kind::Service, container.service(), ""));
+                let remedies = services.add(container, &self.inspect(old, container).await?);
+                found.add(Difference::new(Kind::Service, container.service(), ""), remedies);
             }
         }
-        // The shop may have turned these off. The container of a job that others wait for may just have been pruned.
-        let lasting = new.model.services.iter().filter(|(name, it)| it.replicas() > 0 && !new.model.is_awaited(name));
-        let added =
-            lasting.filter(|(name, _)| old.is_running() && old.containers.iter().all(|it| it.service() != *name));
-        differences.extend(added.map(|(name, _)| Difference::new(Kind::Service, name, "")));
-        Ok(Comparison { differences, intended })
+        if old.is_running() {
+            services.find_additions(&mut found);
+        }
+        found.remove_accepted(&self.adopt_accept);
+        Ok(found)
     }
 
-    pub(super) async fn inspect(&self, old: &Container) -> Result<Inspected, Error> {
-        let container = self.engine.get(&format!("/containers/{}/json", old.id)).call().await?;
+    async fn inspect(&self, old: &HandRun, container: &Container) -> Result<Inspected, Error> {
+        let mut container = self.engine.get(&format!("/containers/{}/json", container.id)).call().await?;
+        // Compose names the service whose namespace a container shares, and the engine names its container.
+        let mode = &mut container["HostConfig"]["NetworkMode"];
+        if let Some(host) = old.containers.iter().find(|host| *mode == format!("container:{}", host.id)) {
+            *mode = json!(format!("service:{}", host.service()));
+        }
         let mut image = match self.engine.image(container["Image"].as_str().unwrap_or_default()).await {
             Err(error) if error.is_not_found() => return Ok(Inspected { container, image: Value::Null }),
             image => image?,
         };
         image["Config"] = self.engine.image_config(&image).await?;
         Ok(Inspected { container, image })
-    }
-
-    async fn compare_service(&self, launch: &LaunchSpec, old: &Container, new: &Adapted) -> Result<Comparison, Error> {
-        let name = old.service();
-        let (service, new_image) = (&new.model.services[name], &new.images[name]);
-        let Inspected { container, image } = self.inspect(old).await?;
-        let settings = Settings::of_service(service, &new_image["Config"]);
-        let mut found = Settings::of_container(&container, &image["Config"]).differences(&settings, name);
-        found.retain(|it| !(image.is_null() && settings.is_of_image(it)));
-        let rendered = rendered_text(launch);
-        let is_deliberate = |name: &str| {
-            let Some(value) = settings.variable(name) else { return false };
-            let mut lines = rendered.lines().filter_map(|line| line.split_once('='));
-            launch.variables.0.get(name) == Some(value)
-                || lines.any(|(key, text)| key.trim() == name && text.contains(value))
-        };
-        let (intended, mut differences): (BTreeSet<_>, BTreeSet<_>) =
-            found.into_iter().partition(|it| it.kind == Kind::Variable && is_deliberate(&it.name));
-        if container["Image"] != new_image["Id"] && !has_same_content(&image, new_image) {
-            differences.insert(Difference::new(Kind::Setting, IMAGE, name));
-        }
-        let joined = entries(service.get("networks")).filter_map(|(key, _)| new.model.networks.get(key));
-        let joined = Vec::from_iter(joined.map(|network| &network.name.0).chain(&service.network_mode));
-        let left = old.network_settings.networks.keys().filter(|network| !joined.contains(network));
-        differences.extend(left.map(|network| Difference::new(Kind::Network, network, name)));
-        Ok(Comparison { differences, intended })
     }
 
     /// Finds the other containers that would stay behind on the project's data, networks or namespaces.
@@ -120,5 +94,141 @@ impl Project {
             differences.extend(uses.iter().map(|used| Difference::new(Kind::Neighbour, other.name(), used)));
         }
         Ok(differences)
+    }
+}
+
+/// The services of both projects. Its methods block.
+struct Services<'a> {
+    launch: &'a LaunchSpec,
+    old: &'a HandRun,
+    new: &'a Adapted,
+    networks: Networks<'a>,
+    /// The directory to which the paths of the app's project are relative.
+    project_dir: PathBuf,
+    accepted: &'a [String],
+}
+
+impl Services<'_> {
+    /// Compares a container with its service in the app.
+    fn compare(&self, container: &Container, inspected: &Inspected, found: &mut Comparison) {
+        let name = container.service();
+        let (service, image) = (&self.new.model.services[name], &self.new.images[name]);
+        self.compare_mounts(container, found);
+        self.compare_settings(container, inspected, found);
+        for difference in find_added_mounts(container, self.new, self.launch) {
+            found.add_unimportable(difference);
+        }
+        // Later versions must still reach a site, so it keeps no image.
+        if inspected.container["Image"] != image["Id"] && !has_same_content(&inspected.image, image) {
+            found.add_unimportable(Difference::new(Kind::Setting, "image", name));
+        }
+        if self.old.is_running() && self.old.count_replicas(name) != service.replicas() {
+            found.add(Difference::new(Kind::Setting, "replicas", name), [self.keep_replicas(name)]);
+        }
+    }
+
+    fn compare_mounts(&self, container: &Container, found: &mut Comparison) {
+        let (old, new, project_dir) = (self.old, self.new, self.project_dir.as_path());
+        for mount in &container.mounts {
+            OldMount { old, new, project_dir, service: container.service(), mount }.compare(found);
+        }
+    }
+
+    fn compare_settings(&self, container: &Container, old: &Inspected, found: &mut Comparison) {
+        let name = container.service();
+        let service = &self.new.model.services.get(name).map(spelling::service).unwrap_or_default();
+        let image = self.new.images.get(name).unwrap_or(&Value::Null);
+        let (engine, network_edits) = (&engine_defaults(&old.container), &self.networks.keep(name, &old.container));
+        for network in self.networks.find_left(container) {
+            found.add(Difference::new(Kind::Network, network, name), network_edits.clone());
+        }
+        let (rendered, dotenv) = (rendered_text(self.launch), Dotenv::read(&self.project_dir).unwrap_or_default());
+        for Change { difference, edits } in (Settings { name, old, service, image, engine, network_edits }).compare() {
+            let (is_variable, variable) = (difference.kind == Kind::Variable, difference.name.as_str());
+            if is_variable && self.is_intended(variable, &service["environment"][variable], &rendered) {
+                found.intended.insert(difference);
+            } else if is_variable && edits.iter().any(|edit| edit.value.is_null()) && dotenv.defines(variable) {
+                // A variable without a value would get that of `.env`.
+                let entry = format!("{name}:{variable}");
+                found.add(difference, [Remedy::Accept(entry)]);
+            } else {
+                found.add(difference, edits);
+            }
+        }
+    }
+
+    /// Whether a variable has this value from `app.toml`: by its `env`, or by a file that it renders.
+    fn is_intended(&self, variable: &str, value: &Value, rendered: &str) -> bool {
+        let Some(value) = value.as_str() else { return false };
+        let mut lines = rendered.lines().filter_map(|line| line.split_once('='));
+        self.launch.variables.0.get(variable).is_some_and(|it| it == value)
+            || lines.any(|(key, text)| key.trim() == variable && text.contains(value))
+    }
+
+    fn keep_replicas(&self, name: &str) -> Edit {
+        let has_scale = self.new.model.services.get(name).is_some_and(|service| !service.get("scale").is_null());
+        let path: &[&str] =
+            if has_scale { &["services", name, "scale"] } else { &["services", name, "deploy", "replicas"] };
+        Edit::merge(path, json!(self.old.count_replicas(name)))
+    }
+
+    /// Returns what gives the app a service that only the old project has: its differences from no service, and what no
+    /// comparison covers.
+    fn add(&self, container: &Container, inspected: &Inspected) -> Vec<Remedy> {
+        let name = container.service();
+        let mut own = Comparison::default();
+        self.compare_mounts(container, &mut own);
+        own.remove_accepted(self.accepted);
+        self.compare_settings(container, inspected, &mut own);
+        let key = |key, value| Edit::merge(&["services", name, key], value);
+        let mut edits = vec![key("image", json!(container.config.image))];
+        if inspected.container["HostConfig"]["Init"] == true {
+            edits.push(key("init", json!(true)));
+        }
+        let ulimits = spelling::ulimits(&inspected.container);
+        if spelling::is_set(&ulimits) && !spelling::is_on_podman(&inspected.container) {
+            edits.push(key("ulimits", ulimits));
+        }
+        if !["-", "_"].iter().any(|it| container.name().starts_with(&format!("{}{it}{name}{it}", self.old.name))) {
+            edits.push(key("container_name", json!(container.name())));
+        }
+        let condition = |service| {
+            let condition = if container.awaits_health_of(service) { "service_healthy" } else { "service_started" };
+            (service, json!({"condition": condition}))
+        };
+        let services = self.old.containers.iter().map(Container::service);
+        let dependencies = BTreeMap::from_iter(services.filter(|it| container.depends_on(it)).map(condition));
+        if !dependencies.is_empty() {
+            edits.push(key("depends_on", json!(dependencies)));
+        }
+        if self.old.count_replicas(name) > 1 {
+            edits.push(self.keep_replicas(name));
+        }
+        own.into_remedies().chain(edits.into_iter().map(Remedy::from)).collect()
+    }
+
+    /// Finds the services that only the app has. The shop may have turned them off.
+    fn find_additions(&self, found: &mut Comparison) {
+        let model = &self.new.model;
+        let has_container = |service: &str| self.old.containers.iter().any(|it| it.service() == service);
+        for (name, service) in &model.services {
+            // The container of a job that others wait for may just have been pruned.
+            if has_container(name) || service.replicas() == 0 || model.is_awaited(name) {
+                continue;
+            }
+            let difference = Difference::new(Kind::Service, name, "");
+            // So may that of any other job, which must still run with later versions.
+            if !self.new.rules[name].is_lasting() {
+                found.add_unimportable(difference);
+                continue;
+            }
+            let mut edits = vec![Edit::replace(&["services", name], Value::Null)];
+            for (dependent, service) in &model.services {
+                if service.depends_on.contains_key(name) && has_container(dependent) {
+                    edits.push(Edit::replace(&["services", dependent, "depends_on", name], Value::Null));
+                }
+            }
+            found.add(difference, edits);
+        }
     }
 }

@@ -1,233 +1,250 @@
-//! Spells the settings of a container, as the engine describes it, like the keys of a Compose file. Does no IO.
+//! The keys of a service that an adoption compares: where the engine describes each, and when two values are equal.
 
-use crate::tasks::runtimes::compose::container::SERVICE_LABEL;
-use crate::tasks::runtimes::compose::difference::REPLICAS;
+use super::spelling::{self, text};
+use crate::tasks::runtimes::compose::difference::Kind;
 use crate::tasks::runtimes::engine::NO_SELINUX_LABEL;
-use longshore_archive::compose::{entries, items};
-use serde_json::{Value, json};
+use Additions::{Allowed, Refused, RefusedOnDocker};
+use serde_json::Value;
 
-/// Compose's keys that have a default in the image, each with its place in the engine's `Config`.
-pub(super) const IMAGE_KEYS: [(&str, &str); 6] = [
-    ("command", "/Cmd"),
-    ("entrypoint", "/Entrypoint"),
-    ("healthcheck", "/Healthcheck/Test"),
-    ("stop_signal", "/StopSignal"),
-    ("user", "/User"),
-    ("working_dir", "/WorkingDir"),
-];
-/// Further keys, each with its name in the engine's `HostConfig`.
-const HOST_KEYS: [(&str, &str); 7] = [
-    ("cap_add", "CapAdd"),
-    ("dns", "Dns"),
-    ("extra_hosts", "ExtraHosts"),
-    ("group_add", "GroupAdd"),
-    ("mem_limit", "Memory"),
-    ("privileged", "Privileged"),
-    ("sysctls", "Sysctls"),
-];
-/// Podman fills these with defaults of its own.
-const DOCKER_HOST_KEYS: [(&str, &str); 8] = [
-    ("cap_drop", "CapDrop"),
-    ("device_cgroup_rules", "DeviceCgroupRules"),
-    ("dns_search", "DnsSearch"),
-    ("ipc", "IpcMode"),
-    ("pid", "PidMode"),
-    ("read_only", "ReadonlyRootfs"),
-    ("security_opt", "SecurityOpt"),
-    ("shm_size", "ShmSize"),
-];
 /// These keep the log on the machine, as Longshore's default does.
 const LOCAL_LOG_DRIVERS: [&str; 2] = ["json-file", "local"];
-const DEFAULT_SHM_BYTES: u64 = 64 << 20;
-/// Podman gives this as the runtime of every container, whereas Docker names a program such as `runc`.
-const PODMAN_RUNTIME: &str = "oci";
 
-pub(super) fn is_on_podman(container: &Value) -> bool {
-    container["HostConfig"]["Runtime"] == PODMAN_RUNTIME
+pub(super) const KEYS: &[Key] = &[
+    Key::computed("environment", spelling::environment).shape(Shape::Map(Kind::Variable)).additions(Refused),
+    Key::computed("labels", spelling::labels).shape(Shape::Map(Kind::Label)).additions(Allowed),
+    Key::computed("ports", spelling::ports).shape(Shape::List(Kind::Port, published_port)).additions(Refused),
+    Key::computed("devices", spelling::devices).shape(Shape::List(Kind::Device, device_source)).additions(Refused),
+    Key::computed("gpus", spelling::gpus).normalize(|_| "requested".to_owned()),
+    // The process.
+    Key::at("command", "/Config/Cmd").shape(Shape::Command).additions(Refused),
+    Key::at("entrypoint", "/Config/Entrypoint").shape(Shape::Command).additions(Refused),
+    Key::at("user", "/Config/User").additions(Refused),
+    Key::at("group_add", "/HostConfig/GroupAdd"),
+    Key::at("working_dir", "/Config/WorkingDir").additions(Refused),
+    Key::at("tty", "/Config/Tty").docker_only(),
+    Key::at("stop_signal", "/Config/StopSignal").additions(Allowed),
+    Key::computed("stop_grace_period", spelling::grace_period).normalize(whole_seconds).docker_only(),
+    Key::computed("restart", spelling::restart).normalize(restart_policy).additions(Allowed),
+    // Health checks.
+    Key::at("healthcheck/test", "/Config/Healthcheck/Test").shape(Shape::Command).normalize(words).additions(Allowed),
+    // Privileges and namespaces.
+    Key::at("privileged", "/HostConfig/Privileged"),
+    Key::at("cap_add", "/HostConfig/CapAdd").normalize(capability),
+    Key::at("cap_drop", "/HostConfig/CapDrop").normalize(capability).docker_only(),
+    Key::at("security_opt", "/HostConfig/SecurityOpt").select(is_own_option).normalize(pair).docker_only(),
+    Key::at("device_cgroup_rules", "/HostConfig/DeviceCgroupRules").docker_only(),
+    Key::at("sysctls", "/HostConfig/Sysctls"),
+    Key::at("ipc", "/HostConfig/IpcMode").select(is_shared).docker_only(),
+    Key::at("pid", "/HostConfig/PidMode").select(is_shared).docker_only(),
+    // Resources.
+    Key::computed("cpus", spelling::cpus).or_at("deploy/resources/limits/cpus").normalize(decimal).docker_only(),
+    Key::at("mem_limit", "/HostConfig/Memory").or_at("deploy/resources/limits/memory"),
+    // Storage and logs.
+    Key::at("read_only", "/HostConfig/ReadonlyRootfs").docker_only(),
+    Key::at("shm_size", "/HostConfig/ShmSize").docker_only(),
+    Key::computed("tmpfs", spelling::tmpfs).docker_only(),
+    Key::at("logging/driver", "/HostConfig/LogConfig/Type").select(is_remote_log).import(Import::Never).docker_only(),
+    // Names and addresses.
+    Key::computed("hostname", spelling::hostname).additions(Allowed),
+    Key::at("dns", "/HostConfig/Dns").normalize(pair),
+    Key::at("dns_search", "/HostConfig/DnsSearch").docker_only(),
+    Key::at("extra_hosts", "/HostConfig/ExtraHosts").normalize(pair),
+    Key::at("network_mode", "/HostConfig/NetworkMode").select(is_shared).additions(Refused).import(Import::Networks),
+    Key::of_networks("aliases"),
+    Key::of_networks("ipv4_address"),
+];
+
+pub(super) struct Key {
+    /// Its place in a service. The first part is its name in a refusal.
+    pub(super) path: &'static str,
+    /// A second place at which Compose reads it.
+    other_path: Option<&'static str>,
+    source: Source,
+    pub(super) shape: Shape,
+    /// Whether an item of its value is compared at all.
+    pub(super) select: fn(&str) -> bool,
+    /// Returns an item in one spelling, because the engine and Compose each have their own.
+    pub(super) normalize: fn(&Value) -> String,
+    pub(super) additions: Additions,
+    /// Set if Podman fills it with defaults of its own, or lacks it.
+    pub(super) is_docker_only: bool,
+    pub(super) import: Import,
 }
 
-/// Whether a later Compose file replaces this list, instead of adding to it.
-pub(super) fn is_command(key: &str) -> bool {
-    matches!(key, "command" | "entrypoint" | "healthcheck")
+/// Where the engine's description of a container has a key.
+#[derive(Clone, Copy)]
+enum Source {
+    Pointer(&'static str),
+    Computed(fn(&Value) -> Value),
+    /// Its values on all of the container's networks.
+    Networks,
 }
 
-/// Returns where a service has a setting. Compose refuses a limit that has two different values.
-pub(super) fn path_in<'a>(service: &Value, key: &'a str) -> Vec<&'a str> {
-    let limit = if key == "mem_limit" { "memory" } else { key };
-    match key {
-        "healthcheck" => vec![key, "test"],
-        REPLICAS if service["scale"].is_null() => vec!["deploy", key],
-        REPLICAS => vec!["scale"],
-        "mem_limit" | "cpus" if !service["deploy"]["resources"]["limits"][limit].is_null() => {
-            vec!["deploy", "resources", "limits", limit]
+/// How the value of a key divides into settings, of which each can differ by itself.
+#[derive(Clone, Copy)]
+pub(super) enum Shape {
+    /// One setting, whose items have no order.
+    Set,
+    /// One setting with its words in order. A later Compose file replaces it, instead of adding to it.
+    Command,
+    /// A setting for each entry.
+    Map(Kind),
+    /// A setting for each name that the function finds in an item.
+    List(Kind, fn(&str) -> Option<&str>),
+}
+
+/// Whether the app may set what the old container lacks.
+#[derive(Clone, Copy)]
+pub(super) enum Additions {
+    Refused,
+    /// Podman does not describe all that it was given, so an addition is not known to be one.
+    RefusedOnDocker,
+    /// An addition takes nothing away.
+    Allowed,
+}
+
+/// How a site's Compose file keeps the old value.
+#[derive(Clone, Copy)]
+pub(super) enum Import {
+    Value,
+    /// With all of the container's networks.
+    Networks,
+    /// It may hold a token, or cannot be spelled from what the engine describes.
+    Never,
+}
+
+impl Key {
+    /// Returns its value in the engine's description of a container, as Compose would spell it.
+    pub(super) fn read(&self, container: &Value) -> Value {
+        match self.source {
+            Source::Pointer(pointer) => container.pointer(pointer).cloned().unwrap_or_default(),
+            Source::Computed(compute) => compute(container),
+            Source::Networks => spelling::gather(spelling::attachments(container).map(|(_, it)| it), self.path),
         }
-        _ => vec![key],
     }
-}
 
-/// Returns a container's `restart`, or null.
-pub(super) fn restart(container: &Value) -> Value {
-    json!(container["HostConfig"]["RestartPolicy"]["Name"].as_str().filter(|it| !matches!(*it, "" | "no")))
-}
-
-/// Returns the settings that an image can have too, and then the others.
-pub(super) fn settings(container: &Value) -> Vec<(&'static str, Value)> {
-    image_settings(&container["Config"])
-        .chain(host_settings(container))
-        .chain([("restart", restart(container))])
-        .collect()
-}
-
-pub(super) fn image_settings(config: &Value) -> impl Iterator<Item = (&'static str, Value)> {
-    let values = IMAGE_KEYS.iter().filter_map(|(key, place)| Some((*key, config.pointer(place)?.clone())));
-    values.filter(|(_, value)| is_set(value))
-}
-
-/// Returns each compared key that no image has, with null if the container does not set it.
-pub(super) fn host_settings(container: &Value) -> Vec<(&'static str, Value)> {
-    let (config, host) = (&container["Config"], &container["HostConfig"]);
-    let mut settings = Vec::from_iter(HOST_KEYS.map(|(key, name)| (key, host[name].clone())));
-    let has_own_network = entries(&container["NetworkSettings"]["Networks"]).any(|(name, _)| name != "host");
-    if has_own_network && host["UTSMode"] != "host" && is_chosen(container, &config["Hostname"]) {
-        settings.push(("hostname", config["Hostname"].clone()));
-    }
-    settings.push(("gpus", items(&host["DeviceRequests"]).iter().map(gpu_request).collect()));
-    if !is_on_podman(container) {
-        let tmpfs = entries(&host["Tmpfs"]).map(|(path, options)| format!("{path}:{}", text(options)));
-        settings.extend(DOCKER_HOST_KEYS.map(|(key, name)| (key, host[name].clone())));
-        settings.extend([
-            ("cpus", json!(host["NanoCpus"].as_f64().map(|nanos| (nanos / 1e6).round() / 1e3))),
-            ("logging", json!({"driver": host["LogConfig"]["Type"]})),
-            ("stop_grace_period", json!(config["StopTimeout"].as_u64().map(|secs| format!("{secs}s")))),
-            ("tmpfs", tmpfs.map(|item| item.trim_end_matches(':').to_owned()).collect()),
-            ("tty", config["Tty"].clone()),
-        ]);
-    }
-    settings.iter().map(|(key, value)| (*key, chosen_part(key, value))).collect()
-}
-
-/// Returns a setting without what the engine or Longshore adds, and without what only one side can spell. That may be null.
-pub(super) fn chosen_part(key: &str, value: &Value) -> Value {
-    let value = match key {
-        "ipc" | "pid" if value != "host" => Value::Null,
-        "restart" => json!(text(value).split(':').next()),
-        "shm_size" if text(value) == DEFAULT_SHM_BYTES.to_string() => Value::Null,
-        "logging" => json!(
-            value["driver"]
-                .as_str()
-                .filter(|driver| !LOCAL_LOG_DRIVERS.contains(driver))
-                .map(|it| json!({"driver": it}))
-        ),
-        "security_opt" => {
-            // Compose gives the engine the content of a seccomp profile in place of its path.
-            let is_profile = |option: &str| option.starts_with("seccomp") && !option.ends_with("unconfined");
-            let is_own = |option: &&Value| {
-                option.as_str().is_some_and(|it| it.replace(':', "=") != NO_SELINUX_LABEL && !is_profile(it))
-            };
-            items(value).iter().filter(is_own).cloned().collect()
+    /// Returns its value in a service, or null.
+    pub(super) fn find(&self, service: &Value) -> Value {
+        match self.source {
+            Source::Networks => spelling::gather(spelling::networks_of(service), self.path),
+            _ => value_at(service, self.path_in(service)).clone(),
         }
-        _ => value.clone(),
-    };
-    if is_set(&value) { value } else { Value::Null }
-}
-
-/// Returns the keys of a container's `healthcheck` besides `test`. The engine's defaults would delay the first check.
-pub(super) fn health_timing(container: &Value) -> impl Iterator<Item = (&'static str, Value)> {
-    let check = &container["Config"]["Healthcheck"];
-    let times = [("interval", "Interval"), ("timeout", "Timeout"), ("start_period", "StartPeriod")];
-    let times = times.into_iter().filter_map(|(key, name)| {
-        let millis = check[name].as_u64().filter(|nanos| *nanos > 0)? / 1_000_000;
-        Some((key, json!(if millis % 1000 == 0 { format!("{}s", millis / 1000) } else { format!("{millis}ms") })))
-    });
-    times.chain(is_set(&check["Retries"]).then(|| ("retries", check["Retries"].clone())))
-}
-
-fn gpu_request(request: &Value) -> Value {
-    let mut item = json!({"capabilities": request["Capabilities"][0]});
-    match items(&request["DeviceIDs"]) {
-        [] => item["count"] = request["Count"].clone(),
-        ids => item["device_ids"] = json!(ids),
     }
-    if is_set(&request["Driver"]) {
-        item["driver"] = request["Driver"].clone();
+
+    /// Returns the place that a service uses for it. Compose refuses a limit that has two different values.
+    pub(super) fn path_in(&self, service: &Value) -> &'static str {
+        self.other_path.filter(|path| !value_at(service, path).is_null()).unwrap_or(self.path)
     }
-    item
-}
 
-pub(super) fn variables(config: &Value) -> impl Iterator<Item = (&str, &str)> {
-    items(&config["Env"]).iter().filter_map(|entry| entry.as_str()?.split_once('='))
-}
+    pub(super) fn name(&self) -> &'static str {
+        self.path.split_once('/').map_or(self.path, |(name, _)| name)
+    }
 
-/// Returns a container's entry under a service's `networks`: the names and the address that its project has chosen.
-pub(super) fn attachment(container: &Value, endpoint: &Value) -> Value {
-    let is_own = |alias: &&Value| is_chosen(container, alias) && **alias != container["Config"]["Hostname"];
-    let aliases = items(&endpoint["Aliases"]).iter().filter(is_own).cloned().collect();
-    let keys = [("aliases", aliases), ("ipv4_address", endpoint["IPAMConfig"]["IPv4Address"].clone())];
-    Value::Object(keys.into_iter().filter(|(_, it)| is_set(it)).map(|(key, it)| (key.to_owned(), it)).collect())
-}
+    const fn new(path: &'static str, source: Source) -> Self {
+        Self {
+            path,
+            other_path: None,
+            source,
+            shape: Shape::Set,
+            select: |_| true,
+            normalize: text,
+            additions: RefusedOnDocker,
+            is_docker_only: false,
+            import: Import::Value,
+        }
+    }
 
-/// Whether a name of a container is neither the engine's nor Compose's default.
-fn is_chosen(container: &Value, name: &Value) -> bool {
-    let is_id = name.as_str().is_some_and(|it| it.len() == 12 && it.bytes().all(|digit| digit.is_ascii_hexdigit()));
-    !is_id
-        && *name != container["Config"]["Labels"][SERVICE_LABEL]
-        && *name != text(&container["Name"]).trim_start_matches('/')
-}
+    const fn at(path: &'static str, pointer: &'static str) -> Self {
+        Self::new(path, Source::Pointer(pointer))
+    }
 
-/// Returns a container's ports in the short syntax.
-pub(super) fn ports(container: &Value) -> Vec<String> {
-    let bindings = entries(&container["HostConfig"]["PortBindings"]);
-    let bindings = bindings.flat_map(|(target, bindings)| items(bindings).iter().map(move |it| (target, it)));
-    bindings.map(|(target, it)| short_port(&text(&it["HostIp"]), &text(&it["HostPort"]), target)).collect()
-}
+    const fn computed(path: &'static str, compute: fn(&Value) -> Value) -> Self {
+        Self::new(path, Source::Computed(compute))
+    }
 
-/// The same for a service of a model.
-pub(super) fn ports_of(service: &Value) -> Vec<String> {
-    let short = |port: &Value| {
-        let target = format!("{}/{}", text(&port["target"]), port["protocol"].as_str().unwrap_or("tcp"));
-        short_port(&text(&port["host_ip"]), &text(&port["published"]), &target)
-    };
-    items(&service["ports"]).iter().map(short).collect()
-}
+    const fn of_networks(path: &'static str) -> Self {
+        Self::new(path, Source::Networks).normalize(pair).additions(Allowed).import(Import::Networks)
+    }
 
-fn short_port(address: &str, published: &str, target: &str) -> String {
-    let (published, target) = (if published == "0" { "" } else { published }, target.trim_end_matches("/tcp"));
-    match address {
-        "" | "0.0.0.0" if published.is_empty() => target.to_owned(),
-        "" | "0.0.0.0" => format!("{published}:{target}"),
-        _ if address.contains(':') => format!("[{address}]:{published}:{target}"),
-        _ => format!("{address}:{published}:{target}"),
+    const fn or_at(self, path: &'static str) -> Self {
+        Self { other_path: Some(path), ..self }
+    }
+
+    const fn shape(self, shape: Shape) -> Self {
+        Self { shape, ..self }
+    }
+
+    const fn select(self, select: fn(&str) -> bool) -> Self {
+        Self { select, ..self }
+    }
+
+    const fn normalize(self, normalize: fn(&Value) -> String) -> Self {
+        Self { normalize, ..self }
+    }
+
+    const fn additions(self, additions: Additions) -> Self {
+        Self { additions, ..self }
+    }
+
+    const fn docker_only(self) -> Self {
+        Self { is_docker_only: true, ..self }
+    }
+
+    const fn import(self, import: Import) -> Self {
+        Self { import, ..self }
     }
 }
 
-/// Returns a container's devices as `SOURCE:TARGET`.
-pub(super) fn devices(container: &Value) -> Vec<String> {
-    let devices = items(&container["HostConfig"]["Devices"]).iter();
-    devices.map(|it| format!("{}:{}", text(&it["PathOnHost"]), text(&it["PathInContainer"]))).collect()
+fn value_at<'a>(service: &'a Value, path: &str) -> &'a Value {
+    path.split('/').fold(service, |value, key| &value[key])
 }
 
-/// The same for a service of a model.
-pub(super) fn devices_of(service: &Value) -> Vec<String> {
-    let normalize = |device: &Value| {
-        // Older releases of Compose keep the short syntax.
-        let long = || [text(&device["source"]), text(&device["target"])].join(":");
-        let short = device.as_str().map_or_else(long, str::to_owned);
-        let mut paths = short.split(':').filter(|part| part.starts_with('/'));
-        let source = paths.next()?;
-        Some(format!("{source}:{}", paths.next().unwrap_or(source)))
-    };
-    items(&service["devices"]).iter().filter_map(normalize).collect()
+/// No client can rely on a port that the engine chooses.
+fn published_port(port: &str) -> Option<&str> {
+    port.rsplit(':').nth(1).filter(|published| !published.is_empty())
 }
 
-pub(super) fn is_set(value: &Value) -> bool {
-    !matches!(text(value).as_str(), "" | "0" | "0.0" | "false" | "{}")
+fn device_source(device: &str) -> Option<&str> {
+    device.split(':').next()
 }
 
-pub(super) fn text(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        Value::Array(words) => Vec::from_iter(words.iter().map(text)).join("\0"),
-        other => other.to_string(),
-    }
+/// Whether a mode puts a container into a namespace that is not its own.
+fn is_shared(mode: &str) -> bool {
+    mode == "host"
+}
+
+fn is_remote_log(driver: &str) -> bool {
+    !LOCAL_LOG_DRIVERS.contains(&driver)
+}
+
+/// Compose gives the engine the content of a seccomp profile in place of its path.
+fn is_own_option(option: &str) -> bool {
+    let is_profile = option.starts_with("seccomp") && !option.ends_with("unconfined");
+    option.replace(':', "=") != NO_SELINUX_LABEL && !is_profile
+}
+
+/// Podman splits the words of a health check anew.
+fn words(command: &Value) -> String {
+    text(command).replace('\0', " ")
+}
+
+fn capability(name: &Value) -> String {
+    text(name).to_uppercase().trim_start_matches("CAP_").to_owned()
+}
+
+/// Either `=` or `:` separates a name from its value, and names and addresses have no case.
+fn pair(item: &Value) -> String {
+    text(item).to_lowercase().replace('=', ":")
+}
+
+fn decimal(number: &Value) -> String {
+    format!("{:.2}", text(number).parse::<f64>().unwrap_or_default())
+}
+
+fn restart_policy(policy: &Value) -> String {
+    text(policy).split(':').next().unwrap_or_default().to_owned()
+}
+
+fn whole_seconds(duration: &Value) -> String {
+    humantime::parse_duration(&text(duration)).unwrap_or_default().as_secs().to_string()
 }

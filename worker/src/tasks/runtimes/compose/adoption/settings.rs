@@ -1,233 +1,177 @@
-//! Compares the settings of an old container with those of the service that replaces it. Does no IO.
+//! Compares the settings of an old container with those of the service that replaces it, and finds the edits that would
+//! keep them. Does no IO.
 
-use super::keys::{self, IMAGE_KEYS, text};
+use super::keys::{Additions, Import, KEYS, Key, Shape};
+use super::spelling::{self, as_list, is_on_podman, is_set, text};
 use crate::tasks::runtimes::compose::difference::{Difference, Kind};
-use crate::tasks::runtimes::compose::model::{Service, Text};
 use longshore_archive::compose::{entries, items};
+use longshore_wire::adoption::Edit;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Docker and Longshore set the labels with these prefixes.
-const OWN_LABELS: [&str; 3] = ["com.docker.", "desktop.docker.io/", "longshore."];
 /// The `PATH` of a container whose image sets none.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const DEFAULT_SHM_BYTES: u64 = 64 << 20;
 
-/// What a container gets, beside what its image alone would give. It holds secrets, and so lacks `Debug`.
-#[derive(Default)]
-pub(super) struct Settings {
-    own: Values,
-    of_image: Values,
-    /// The keys of which the engine tells exactly, so that an addition is known to be one.
-    exact: BTreeSet<&'static str>,
+/// The engine's whole description of an old container. It holds secrets, and so lacks `Debug`.
+pub(super) struct Inspected {
+    pub(super) container: Value,
+    /// Null if the engine has forgotten the image, as the containerd store does when its tag moves.
+    pub(super) image: Value,
 }
 
-type Values = BTreeMap<(Kind, String), BTreeSet<String>>;
+/// The two sides of a service. What a side does not set comes from its image, or else from the engine.
+pub(super) struct Settings<'a> {
+    pub(super) name: &'a str,
+    pub(super) old: &'a Inspected,
+    /// As [`spelling::service`] returns it. Null if the app lacks the service.
+    pub(super) service: &'a Value,
+    /// The engine's description of the service's image.
+    pub(super) image: &'a Value,
+    /// See [`engine_defaults`].
+    pub(super) engine: &'a Value,
+    /// What gives the service all of the old container's networks.
+    pub(super) network_edits: &'a [Edit],
+}
 
-impl Settings {
-    /// Reads the engine's description of a container, and the `Config` of its image.
-    pub(super) fn of_container(container: &Value, image: &Value) -> Self {
-        let mut settings =
-            Self { own: read_config(&container["Config"]), of_image: engine_defaults(container), ..Self::default() };
-        settings.of_image.extend(read_config(image));
-        settings.own.retain(|key, value| settings.of_image.get(key) != Some(value));
-        settings.add_ports_and_devices(keys::ports(container), keys::devices(container));
-        for (key, value) in keys::host_settings(container) {
-            settings.add_host_key(key, &value);
-            settings.exact.extend((!keys::is_on_podman(container)).then_some(key));
-        }
-        for (_, endpoint) in entries(&container["NetworkSettings"]["Networks"]).filter(|(name, _)| *name != "host") {
-            entries(&keys::attachment(container, endpoint)).for_each(|(key, value)| settings.add_host_key(key, value));
-        }
-        settings.add_host_key("restart", &keys::restart(container));
-        if container["HostConfig"]["NetworkMode"] == "host" {
-            settings.add(Kind::Setting, "network_mode", String::new());
-        }
-        settings
-    }
+/// A setting that the service lacks, changes or adds.
+pub(super) struct Change {
+    pub(super) difference: Difference,
+    /// Empty if no site directory can keep the old value.
+    pub(super) edits: Vec<Edit>,
+}
 
-    /// Reads a service, and the `Config` of its image.
-    pub(super) fn of_service(service: &Service, image: &Value) -> Self {
-        let mut settings = Self { of_image: read_config(image), ..Self::default() };
-        let service = serde_json::to_value(service).expect("a model has only strings as keys");
-        let unescaped = |value: &Value| Text::from(text(value)).0;
-        for (kind, key) in [(Kind::Variable, "environment"), (Kind::Label, "labels")] {
-            let values = entries(&service[key]).filter(|(name, value)| !value.is_null() && !is_own_label(name));
-            values.for_each(|(name, value)| settings.add(kind, name, unescaped(value)));
-        }
-        for (key, value) in entries(&service) {
-            let path = keys::path_in(&service, key);
-            let value =
-                if value["disable"] == true { &json!("NONE") } else { path.iter().fold(&service, |it, key| &it[key]) };
-            if IMAGE_KEYS.iter().all(|(of_image, _)| of_image != key) {
-                settings.add_host_key(key, &keys::chosen_part(key, value));
-            } else if !text(value).is_empty() {
-                settings.add_image_key(key, &unescaped(value));
+/// The normalized items of each setting of a key, by the name of its entry. That is empty if the key is one setting.
+type Values = BTreeMap<String, BTreeSet<String>>;
+
+impl Settings<'_> {
+    pub(super) fn compare(&self) -> Vec<Change> {
+        let keys = KEYS.iter().filter(|key| !(key.is_docker_only && is_on_podman(&self.old.container)));
+        let mut changes = Vec::new();
+        for key in keys {
+            for entry in self.changed_entries(key) {
+                let difference = match key.shape {
+                    Shape::Map(kind) | Shape::List(kind, _) => Difference::new(kind, &entry, self.name),
+                    Shape::Set | Shape::Command => Difference::new(Kind::Setting, key.name(), self.name),
+                };
+                let edits = match key.import {
+                    Import::Value => self.keep(key, &entry),
+                    Import::Networks => self.network_edits.to_vec(),
+                    Import::Never => Vec::new(),
+                };
+                changes.push(Change { difference, edits });
             }
         }
-        settings.add_ports_and_devices(keys::ports_of(&service), keys::devices_of(&service));
-        if let Some(condition) = service["deploy"]["restart_policy"]["condition"].as_str() {
-            settings.add_host_key("restart", &json!(if condition == "any" { "always" } else { condition }));
-        }
-        let limits = &service["deploy"]["resources"]["limits"];
-        [("mem_limit", "memory"), ("cpus", "cpus")]
-            .iter()
-            .for_each(|(key, it)| settings.add_host_key(key, &limits[it]));
-        for (_, network) in entries(&service["networks"]) {
-            ["aliases", "ipv4_address"].iter().for_each(|key| settings.add_host_key(key, &network[key]));
-        }
-        // A device that is not a path is requested in the same way.
-        let requests = [&service["gpus"], &service["deploy"]["resources"]["reservations"]["devices"]];
-        let has_request = requests.iter().any(|it| !it.is_null()) || service["devices"].to_string().contains('=');
-        settings.add_host_key("gpus", &json!(has_request));
-        if service["network_mode"] == "host" {
-            settings.add(Kind::Setting, "network_mode", String::new());
-        }
-        settings
+        changes
     }
 
-    /// Lists what `new` lacks, changes or adds. An added label, alias, health check or `restart` takes nothing away.
-    pub(super) fn differences(&self, new: &Self, service: &str) -> Vec<Difference> {
-        let is_exact = |name: &str| {
-            self.exact.contains(name)
-                || matches!(name, "command" | "entrypoint" | "network_mode" | "user" | "working_dir")
+    fn changed_entries(&self, key: &Key) -> Vec<String> {
+        let [old, old_image, new_image, engine] =
+            [&self.old.container, &self.old.image, self.image, self.engine].map(|it| split(key, &key.read(it)));
+        let new = split(key, &key.find(self.service));
+        let may_add = match key.additions {
+            Additions::Refused => false,
+            Additions::RefusedOnDocker => is_on_podman(&self.old.container),
+            Additions::Allowed => true,
         };
-        let counts_addition =
-            |(kind, name): &(Kind, String)| *kind != Kind::Label && (*kind != Kind::Setting || is_exact(name));
-        let keys: BTreeSet<_> = self.own.keys().chain(new.own.keys().filter(|key| counts_addition(key))).collect();
-        let is_kept = |key| {
-            let values = self.get(key).zip(new.get(key));
-            values.is_some_and(|(old, new)| if counts_addition(key) { old == new } else { old.is_subset(new) })
+        let has_changed = |entry: &&String| {
+            let old_default = old_image.get(*entry).or(engine.get(*entry));
+            // An image that the engine has forgotten has probably set what the new one sets.
+            let is_of_image = self.old.image.is_null() && new_image.contains_key(*entry);
+            let is_chosen = old.get(*entry).is_some_and(|value| Some(value) != old_default);
+            let before = old.get(*entry).or(old_default);
+            let after = new.get(*entry).or(new_image.get(*entry)).or(engine.get(*entry));
+            if !new.contains_key(*entry) && (!is_chosen || is_of_image) {
+                false
+            } else if may_add {
+                is_chosen && !before.zip(after).is_some_and(|(before, after)| before.is_subset(after))
+            } else {
+                before != after
+            }
         };
-        keys.into_iter().filter(|key| !is_kept(key)).map(|(kind, name)| Difference::new(*kind, name, service)).collect()
+        BTreeSet::from_iter(old.keys().chain(new.keys())).into_iter().filter(has_changed).cloned().collect()
     }
 
-    pub(super) fn variable(&self, name: &str) -> Option<&String> {
-        self.own.get(&(Kind::Variable, name.to_owned()))?.first()
+    /// Returns the edits that give the service the old container's value of one setting.
+    fn keep(&self, key: &Key, entry: &str) -> Vec<Edit> {
+        let (old, new) = (selected(key, &key.read(&self.old.container)), key.find(self.service));
+        let mut path = vec!["services", self.name];
+        path.extend(key.path_in(self.service).split('/'));
+        let edit = match key.shape {
+            // A variable without a value is unset, whereas a reset one could still come from an `env_file`.
+            Shape::Map(_) => Edit::merge(&[&path[..], &[entry]].concat(), old[entry].clone()),
+            // If it is enough to add to the app's list, the site also gets what later versions add.
+            Shape::List(..) if items(&new).iter().all(|item| items(&old).contains(item)) => {
+                Edit::merge(&path, items(&old).iter().filter(|item| !items(&new).contains(item)).cloned().collect())
+            }
+            Shape::List(..) => Edit::replace(&path, json!(items(&old))),
+            _ if old.is_null() => Edit::replace(&path, Value::Null),
+            Shape::Set if (old.is_array() || old.is_object()) && !new.is_null() => Edit::replace(&path, old),
+            Shape::Set | Shape::Command => Edit::merge(&path, old),
+        };
+        let mut edits = vec![edit];
+        if key.name() == "healthcheck" && self.service["healthcheck"].is_null() {
+            let timing = spelling::health_timing(&self.old.container);
+            edits.extend(timing.map(|(it, value)| Edit::merge(&["services", self.name, "healthcheck", it], value)));
+        }
+        edits
     }
+}
 
-    /// Whether only the image gives a container this setting.
-    pub(super) fn is_of_image(&self, difference: &Difference) -> bool {
-        let key = (difference.kind, difference.name.clone());
-        self.of_image.contains_key(&key) && !self.own.contains_key(&key)
-    }
+/// Returns the part of a key's value that is compared, or null.
+fn selected(key: &Key, value: &Value) -> Value {
+    let is_selected = |item: &&Value| (key.select)(&text(item));
+    let value = match value {
+        Value::Array(items) => items.iter().filter(is_selected).cloned().collect(),
+        _ if is_selected(&value) => value.clone(),
+        _ => Value::Null,
+    };
+    if is_set(&value) { value } else { Value::Null }
+}
 
-    fn get(&self, key: &(Kind, String)) -> Option<&BTreeSet<String>> {
-        self.own.get(key).or(self.of_image.get(key))
-    }
-
-    fn add(&mut self, kind: Kind, name: &str, value: String) {
-        self.own.entry((kind, name.to_owned())).or_default().insert(value);
-    }
-
-    fn add_ports_and_devices(&mut self, ports: Vec<String>, devices: Vec<String>) {
-        for port in ports {
-            // No client can rely on a port that the engine chooses.
-            if let Some(published) = port.rsplit(':').nth(1).filter(|published| !published.is_empty()) {
-                self.add(Kind::Port, published, port.clone());
+/// Divides a key's value into its settings.
+fn split(key: &Key, value: &Value) -> Values {
+    let value = selected(key, value);
+    let mut values = Values::new();
+    let mut add = |entry: &str, item| values.entry(entry.to_owned()).or_default().insert((key.normalize)(item));
+    match key.shape {
+        _ if value.is_null() => {}
+        Shape::Command => drop(add("", &value)),
+        Shape::Set => {
+            for item in as_list(&value).iter().filter(|item| is_set(item)) {
+                add("", item);
             }
         }
-        for (source, target) in devices.iter().filter_map(|device| device.split_once(':')) {
-            self.add(Kind::Device, source, target.to_owned());
+        Shape::Map(_) => {
+            for (entry, item) in entries(&value).filter(|(_, item)| !item.is_null()) {
+                add(entry, item);
+            }
+        }
+        Shape::List(_, name_of) => {
+            for (entry, item) in items(&value).iter().filter_map(|item| Some((name_of(item.as_str()?)?, item))) {
+                add(entry, item);
+            }
         }
     }
-
-    fn add_image_key(&mut self, key: &str, value: &str) {
-        // Podman splits the words of a health check anew.
-        let value = if key == "healthcheck" { value.replace('\0', " ") } else { value.to_owned() };
-        self.add(Kind::Setting, key, value);
-    }
-
-    /// Adds a setting in one spelling, because the engine and Compose each have their own.
-    fn add_host_key(&mut self, key: &str, value: &Value) {
-        let values = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-        for value in values.iter().filter(|value| keys::is_set(value)).map(text) {
-            let value = match key {
-                "gpus" => String::new(),
-                "cpus" => format!("{:.2}", value.parse::<f64>().unwrap_or_default()),
-                "stop_grace_period" => humantime::parse_duration(&value).unwrap_or_default().as_secs().to_string(),
-                _ => value.to_uppercase().trim_start_matches("CAP_").replace('=', ":"),
-            };
-            self.add(Kind::Setting, key, value);
-        }
-    }
+    values
 }
 
-fn read_config(config: &Value) -> Values {
-    let mut settings = Settings::default();
-    for (name, value) in keys::variables(config) {
-        settings.add(Kind::Variable, name, value.to_owned());
+/// Returns what the engine has added to a container, in the form of its description.
+pub(super) fn engine_defaults(container: &Value) -> Value {
+    if !is_on_podman(container) {
+        return json!({"HostConfig": {"ShmSize": DEFAULT_SHM_BYTES}});
     }
-    for (name, value) in entries(&config["Labels"]).filter(|(name, _)| !is_own_label(name)) {
-        settings.add(Kind::Label, name, text(value));
-    }
-    keys::image_settings(config).for_each(|(key, value)| settings.add_image_key(key, &text(&value)));
-    settings.own
-}
-
-/// What the engine has added to a container's `Config`. Docker has such defaults too, but only Podman lists them.
-fn engine_defaults(container: &Value) -> Values {
-    if !keys::is_on_podman(container) {
-        return Values::new();
-    }
+    // Docker has such defaults too, but only Podman lists them.
     let config = &container["Config"];
     // Its default is in the image's /etc/passwd, which the engine does not describe.
     let home = items(&config["Env"]).iter().find(|it| text(it).starts_with("HOME="));
     let (path, hostname) = (format!("PATH={DEFAULT_PATH}"), format!("HOSTNAME={}", text(&config["Hostname"])));
-    read_config(
-        &json!({"Env": [home, path, hostname, "TERM=xterm", "container=podman"], "WorkingDir": "/", "StopSignal": config["StopSignal"]}),
-    )
-}
-
-fn is_own_label(name: &str) -> bool {
-    OWN_LABELS.iter().any(|prefix| name.starts_with(prefix))
+    json!({"Config": {
+        "Env": [home, path, hostname, "TERM=xterm", "container=podman"],
+        "WorkingDir": "/",
+        "StopSignal": config["StopSignal"],
+    }})
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn names(container: &Value, service: Value) -> Vec<String> {
-        let old = Settings::of_container(container, &json!({"Env": ["PATH=/bin", "PG=15"], "Cmd": ["sh"]}));
-        let new = Settings::of_service(&serde_json::from_value(service).unwrap(), &json!({"Env": ["PG=16"]}));
-        old.differences(&new, "web").into_iter().map(|difference| difference.name).collect()
-    }
-
-    #[test]
-    fn only_what_the_project_has_set_is_compared_whatever_its_spelling() {
-        let container = json!({
-            "Config": {"Env": ["PATH=/bin", "PG=15", "KEY=a$b"], "Cmd": ["sh"], "Labels": {"com.docker.compose.x": "1", "route": "a"}},
-            "HostConfig": {
-                "PortBindings": {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "8081"}, {"HostIp": "", "HostPort": ""}]},
-                "Devices": [{"PathOnHost": "/dev/lp0", "PathInContainer": "/dev/lp0"}],
-                "CapAdd": ["CAP_NET_ADMIN"], "ExtraHosts": ["nas:10.0.0.2"], "Privileged": false, "Memory": 0,
-            },
-        });
-        let equal = json!({
-            "environment": {"KEY": "a$$b", "UNSET": null}, "labels": {"route": "a", "added": "1"},
-            "ports": [{"published": "8081", "target": 80}], "devices": ["/dev/lp0"],
-            "cap_add": ["NET_ADMIN"], "extra_hosts": ["nas=10.0.0.2"],
-        });
-        assert_eq!(names(&container, equal), [""; 0]);
-        let other = json!({"environment": {"KEY": "x", "DEBUG": "1"}, "ports": [{"published": "8081", "target": 81}]});
-        assert_eq!(names(&container, other), ["DEBUG", "KEY", "8081", "/dev/lp0", "route", "cap_add", "extra_hosts"]);
-    }
-
-    #[test]
-    fn a_limit_that_the_shop_has_removed_is_a_difference_and_a_default_is_none() {
-        let host = json!({"ShmSize": 64 << 20, "SecurityOpt": ["label=disable"], "IpcMode": "private", "LogConfig": {"Type": "json-file"}});
-        let container = json!({"HostConfig": host});
-        assert_eq!(names(&container, json!({"shm_size": "67108864", "logging": {"driver": "local"}})), [""; 0]);
-        let limited = json!({"read_only": true, "mem_limit": "1000", "security_opt": ["no-new-privileges"]});
-        assert_eq!(names(&container, limited), ["mem_limit", "read_only", "security_opt"]);
-    }
-
-    #[test]
-    fn podmans_defaults_are_not_the_projects_settings() {
-        let variables = ["container=podman", "HOME=/root", "HOSTNAME=f55b0cfcf847", "TERM=vt100"];
-        let config = json!({"Env": variables, "Hostname": "f55b0cfcf847", "WorkingDir": "/"});
-        let [on_podman, on_docker] = ["oci", "runc"].map(|it| json!({"Config": config, "HostConfig": {"Runtime": it}}));
-        assert_eq!(names(&on_podman, json!({})), ["TERM"]);
-        assert_eq!(names(&on_podman, json!({"environment": {"HOME": "/srv", "TERM": "vt100"}})), ["HOME"]);
-        assert_eq!(names(&on_docker, json!({})), ["HOME", "HOSTNAME", "TERM", "container", "working_dir"]);
-    }
-}
+mod tests;
