@@ -17,6 +17,14 @@ pub const MAX_IMPORT_BYTES: usize = 1 << 20;
 /// The entry that stands for `adopt_accept = true`.
 pub const ACCEPT_ALL: &str = "*";
 
+/// The keys of a service whose texts may be secrets in an [`Edit`].
+pub const TEXT_KEYS: [&str; 5] = ["command", "entrypoint", "environment", "healthcheck", "labels"];
+/// The other keys of a service that an [`Edit`] may set.
+const OTHER_KEYS: &str = "cap_add cap_drop container_name cpus depends_on deploy device_cgroup_rules devices dns \
+    dns_search extra_hosts gpus group_add hostname image init ipc mem_limit network_mode networks pid ports privileged \
+    profiles read_only restart scale security_opt shm_size stop_grace_period stop_signal sysctls tmpfs tty ulimits user \
+    volumes working_dir";
+
 /// An adoption is a switch from the specification "hand-run".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -96,6 +104,11 @@ pub struct MountedFile {
     pub executable: bool,
     /// Set if only its owner may read it.
     pub private: Option<FilePermissions>,
+}
+
+/// Whether an [`Edit`] may set this key of a service. None of these makes Compose read another file.
+pub fn is_importable_key(key: &str) -> bool {
+    TEXT_KEYS.contains(&key) || OTHER_KEYS.split(' ').any(|known| known == key)
 }
 
 /// Checks a name by Compose's rule.

@@ -19,10 +19,11 @@ use crate::common::Remote;
 use crate::error::{CliError, Exit};
 use crate::output;
 use app_toml::AppToml;
+use collect::Site;
 use longshore_archive::AppDir;
 use report::{Report, SiteReport};
 use site::{Choices, SiteFiles};
-use store::Store;
+use store::{Store, Writes};
 
 pub(super) async fn run(remote: &Remote, args: &Import) -> anyhow::Result<()> {
     let choices = Choices::new(&args.secret, &args.plain)?;
@@ -32,35 +33,26 @@ pub(super) async fn run(remote: &Remote, args: &Import) -> anyhow::Result<()> {
         return Err(CliError::usage(message).into());
     }
     let found = collect::collect(&remote.api, &app, args.selector.as_deref()).await?;
+    let store = Store::open(&remote.api, &app.name, &args.dir).await?;
+    let (mut app_toml, mut pending) = (AppToml::read(&args.dir)?, Vec::new());
     let mut report = Report::new(&app.name, args.dry_run, found.offline);
     report.sites.extend(found.unresolved.into_iter().map(|(worker, error)| SiteReport::unresolved(worker, error)));
-    let mut app_toml = AppToml::read(&args.dir)?;
-    let (store, mut pending) = (Store::open(&remote.api, &app.name, &args.dir).await?, Vec::new());
-    for site in found.sites {
-        let mut entry = SiteReport::new(&site);
-        let planned = async {
-            let Some(differences) = site.differences()? else { return Ok(false) };
-            let files = SiteFiles::new(differences, &app, &site.flow, &choices)?;
-            let selector = if files.secrets.is_empty() { String::new() } else { site.selector()? };
-            let declared = app_toml.with_site(&site, &files)?;
-            let writes = store.check(&site, &selector, &files).await?;
-            anyhow::ensure!(writes.is_empty() || site.adopted.is_empty(), site.describe_adopted());
-            entry.record(&writes, &files);
-            app_toml = declared;
-            pending.push(writes);
-            Ok(true)
-        };
-        match planned.await {
-            Ok(false) => continue,
-            Ok(true) => {}
-            Err(error) => entry.error = Some(format!("{error:#}")),
+    for site in &found.sites {
+        match plan(site, (&app, &app_toml), &choices, &store).await {
+            Ok(planned) => {
+                report.sites.push(SiteReport::imported(site, &planned.files, &planned.writes));
+                app_toml = planned.app_toml;
+                pending.push(planned.writes);
+            }
+            Err(error) => report.sites.push(SiteReport::failed(site, &error)),
         }
-        report.sites.push(entry);
     }
     report.app_toml = app_toml.additions().to_vec();
     let has_new_key = !args.dry_run && store.write(&pending, &app_toml).await?;
     remote.print(&report, Report::print)?;
-    choices.unused().for_each(|option| output::warn(Some(&format!("{option} matches nothing that was imported"))));
+    for option in choices.unused(found.sites.iter().filter_map(|site| site.differences().ok())) {
+        output::warn(Some(&format!("{option} matches nothing that was imported")));
+    }
     report.advise(has_new_key);
     match report.sites.iter().filter(|site| site.error.is_some()).count() {
         0 => Ok(()),
@@ -68,4 +60,28 @@ pub(super) async fn run(remote: &Remote, args: &Import) -> anyhow::Result<()> {
             Err(CliError::new(Exit::Failed, format!("cannot import {}", output::format_count(failed, "site"))).into())
         }
     }
+}
+
+/// What the import of one site is going to do.
+struct SitePlan {
+    files: SiteFiles,
+    /// The part of `files` that does not exist yet.
+    writes: Writes,
+    /// With the declarations of this site, and of those before it.
+    app_toml: AppToml,
+}
+
+/// Makes every check for one site. Writes nothing.
+async fn plan(
+    site: &Site,
+    (app, app_toml): (&AppDir, &AppToml),
+    choices: &Choices,
+    store: &Store<'_>,
+) -> anyhow::Result<SitePlan> {
+    let files = SiteFiles::new(site.differences()?, app, &site.flow, choices)?;
+    let selector = if files.secrets.is_empty() { None } else { Some(site.selector()?) };
+    let app_toml = app_toml.with_site(site, &files)?;
+    let writes = store.check(site, selector, &files).await?;
+    anyhow::ensure!(writes.is_empty() || site.adopted.is_empty(), site.describe_adopted());
+    Ok(SitePlan { files, writes, app_toml })
 }

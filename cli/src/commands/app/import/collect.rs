@@ -25,6 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(310);
 
 #[derive(Default)]
 pub(super) struct Found {
+    /// The sites with a machine that may have a project to adopt.
     pub(super) sites: Vec<Site>,
     /// The workers that are not connected, and may still have a project to adopt.
     pub(super) offline: BTreeSet<String>,
@@ -51,8 +52,8 @@ impl Site {
         self.machines.iter().map(|(node, _)| node.name.clone()).collect()
     }
 
-    /// Returns the differences on which all machines agree, or `None` if none has a project to adopt.
-    pub(super) fn differences(&self) -> anyhow::Result<Option<&Differences>> {
+    /// Returns the differences on which all machines agree.
+    pub(super) fn differences(&self) -> anyhow::Result<&Differences> {
         let mut agreed: Option<&Differences> = None;
         for (node, answer) in &self.machines {
             let found = answer.as_ref().map_err(|error| anyhow::anyhow!("{}: {error:#}", node.name))?;
@@ -64,7 +65,7 @@ impl Site {
                 self.template
             );
         }
-        Ok(agreed)
+        Ok(agreed.expect("`collect` returns no site without machines"))
     }
 
     pub(super) fn describe_adopted(&self) -> String {
@@ -169,7 +170,7 @@ pub(super) async fn collect(client: &Client, app: &AppDir, selector: Option<&str
             answer => site.machines.push((node.clone(), answer.map_err(Into::into))),
         }
     }
-    Ok(Found { sites: sites.into_values().collect(), ..found })
+    Ok(Found { sites: sites.into_values().filter(|site| !site.machines.is_empty()).collect(), ..found })
 }
 
 /// Returns the `site_dir` of an instance's flow. If it has none, chooses one by the label that tells its sites apart.

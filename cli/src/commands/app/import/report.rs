@@ -39,21 +39,27 @@ pub(super) struct SiteReport {
 }
 
 impl SiteReport {
-    pub(super) fn new(site: &Site) -> Self {
-        Self { dir: site.dir.clone(), workers: site.workers(), ..Self::default() }
+    pub(super) fn imported(site: &Site, wanted: &SiteFiles, writes: &Writes) -> Self {
+        Self {
+            dir: site.dir.clone(),
+            workers: site.workers(),
+            files: writes.files.iter().map(|(path, _)| path.clone()).collect(),
+            settings: wanted.settings.iter().cloned().collect(),
+            secrets: writes.secrets.iter().map(|(name, _)| name.clone()).collect(),
+            selector: writes.selector.clone(),
+            kept: writes.kept.clone(),
+            left: wanted.left.clone(),
+            error: None,
+        }
+    }
+
+    pub(super) fn failed(site: &Site, error: &anyhow::Error) -> Self {
+        Self { dir: site.dir.clone(), workers: site.workers(), error: Some(format!("{error:#}")), ..Self::default() }
     }
 
     /// Reports a worker that has no site directory.
     pub(super) fn unresolved(worker: String, error: String) -> Self {
         Self { workers: vec![worker], error: Some(error), ..Self::default() }
-    }
-
-    pub(super) fn record(&mut self, writes: &Writes, site: &SiteFiles) {
-        self.files = writes.files.iter().map(|(path, _)| path.clone()).collect();
-        self.secrets = writes.secrets.iter().map(|(name, _)| name.clone()).collect();
-        self.selector = (!site.secrets.is_empty()).then(|| writes.selector.clone());
-        (self.settings, self.kept, self.left) =
-            (Vec::from_iter(site.settings.iter().cloned()), writes.kept.clone(), site.left.clone());
     }
 
     fn describe(&self, app: &str, dry_run: bool) -> Vec<String> {

@@ -13,19 +13,12 @@ use longshore_archive::credential::{
     contains_credential, is_credential, is_credential_argument, is_credential_name, readable_text,
 };
 use longshore_archive::site::SITE_FILE;
+use longshore_wire::adoption::{TEXT_KEYS, is_importable_key};
 use longshore_wire::secret::check_value;
 use longshore_wire::settings::FilePermissions;
 use serde_json::{Value, json};
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The keys of a service whose texts may be secrets.
-const TEXT_KEYS: [&str; 5] = ["command", "entrypoint", "environment", "healthcheck", "labels"];
-/// The other keys that a worker describes.
-const OTHER_KEYS: &str = "cap_add cap_drop container_name cpus depends_on deploy device_cgroup_rules devices dns \
-    dns_search extra_hosts gpus group_add hostname image init ipc mem_limit network_mode networks pid ports privileged \
-    profiles read_only restart scale security_opt shm_size stop_grace_period stop_signal sysctls tmpfs tty ulimits user \
-    volumes working_dir";
 /// A shorter password would be found in ordinary words.
 const MIN_SOUGHT_BYTES: usize = 4;
 /// The value of a secret at the sites that do not use it. A flow needs a value of each secret on every worker.
@@ -34,7 +27,6 @@ pub(super) const UNUSED_VALUE: &str = "unset";
 /// The user's `--secret` and `--plain`.
 pub(super) struct Choices {
     is_secret: BTreeMap<String, bool>,
-    used: RefCell<BTreeSet<String>>,
 }
 
 impl Choices {
@@ -44,16 +36,21 @@ impl Choices {
         }
         let choices = secret.iter().map(|name| (name, true)).chain(plain.iter().map(|name| (name, false)));
         let is_secret = choices.map(|(name, it)| (name.trim_start_matches("./").to_owned(), it)).collect();
-        Ok(Self { is_secret, used: RefCell::default() })
+        Ok(Self { is_secret })
     }
 
     fn is_secret(&self, name: &str) -> Option<bool> {
-        self.used.borrow_mut().insert(name.to_owned());
         self.is_secret.get(name).copied()
     }
 
-    pub(super) fn unused(&self) -> impl Iterator<Item = String> {
-        let unused = self.is_secret.iter().filter(|(name, _)| !self.used.borrow().contains(*name));
+    /// Returns the options that name no text and no file in these answers.
+    pub(super) fn unused<'a>(&self, answers: impl Iterator<Item = &'a Differences>) -> impl Iterator<Item = String> {
+        let mut names = BTreeSet::new();
+        for Differences { edits, files, .. } in answers {
+            names.extend(edits.iter().filter(|edit| !texts(edit).is_empty()).map(name_of));
+            names.extend(files.iter().filter(|file| file.content.is_some()).map(|file| file.path.as_str()));
+        }
+        let unused = self.is_secret.iter().filter(move |(name, _)| !names.contains(name.as_str()));
         unused.map(|(name, is_secret)| format!("{} {name}", if *is_secret { "--secret" } else { "--plain" }))
     }
 }
@@ -246,7 +243,7 @@ impl Builder<'_> {
 fn check_keys(edit: &ComposeEdit) -> anyhow::Result<()> {
     let is_known = match &Vec::from_iter(edit.path.iter().map(String::as_str))[..] {
         ["services", _] => edit.value.is_null(),
-        ["services", _, key, ..] => TEXT_KEYS.contains(key) || OTHER_KEYS.split(' ').any(|known| known == *key),
+        ["services", _, key, ..] => is_importable_key(key),
         ["networks" | "volumes", _] => true,
         _ => false,
     };

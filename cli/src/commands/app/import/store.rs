@@ -26,7 +26,8 @@ pub(super) struct Store<'a> {
 pub(super) struct Writes {
     /// By their path in the app.
     pub(super) files: Vec<(String, File)>,
-    pub(super) selector: String,
+    /// Set if the site has secrets.
+    pub(super) selector: Option<String>,
     /// The name and the value of each secret.
     pub(super) secrets: Vec<(String, String)>,
     /// The files and secrets that exist with other content.
@@ -47,8 +48,13 @@ impl<'a> Store<'a> {
     }
 
     /// Compares a site with what exists, and checks that the rest can be written.
-    pub(super) async fn check(&self, site: &Site, selector: &str, wanted: &SiteFiles) -> anyhow::Result<Writes> {
-        let mut writes = Writes { selector: selector.to_owned(), ..Writes::default() };
+    pub(super) async fn check(
+        &self,
+        site: &Site,
+        selector: Option<String>,
+        wanted: &SiteFiles,
+    ) -> anyhow::Result<Writes> {
+        let mut writes = Writes { selector, ..Writes::default() };
         for (name, file) in &wanted.files {
             let path = format!("{}/{name}", site.dir);
             // It might lead out of the site's directory.
@@ -70,7 +76,7 @@ impl<'a> Store<'a> {
         // The Compose file comes last, so that a site which has it has everything.
         writes.files.sort_by_key(|(path, _)| path.ends_with(SITE_FILE));
         for (name, secret) in &wanted.secrets {
-            let scope = SecretScope { selector: Some(selector.to_owned()), dry_run: true, ..SecretScope::default() };
+            let scope = SecretScope { selector: writes.selector.clone(), dry_run: true, ..SecretScope::default() };
             let planned = self.put(name, &scope, &secret.value).await?;
             if !self.stored.contains(&(name.clone(), planned.secret.selector)) {
                 writes.secrets.push((name.clone(), secret.value.clone()));
@@ -107,8 +113,7 @@ impl<'a> Store<'a> {
                 if self.stored.insert((name.clone(), None)) {
                     has_new_key |= self.put(name, &SecretScope::default(), UNUSED_VALUE).await?.new_key;
                 }
-                self.put(name, &SecretScope { selector: Some(selector.clone()), ..SecretScope::default() }, value)
-                    .await?;
+                self.put(name, &SecretScope { selector: selector.clone(), ..SecretScope::default() }, value).await?;
             }
         }
         for (temp, path) in staged {

@@ -58,3 +58,10 @@ fn podmans_defaults_are_not_the_projects_settings() {
     assert_eq!(names(&on_podman, json!({"environment": {"HOME": "/srv", "TERM": "vt100"}})), ["HOME"]);
     assert_eq!(names(&on_docker, json!({})), ["HOME", "HOSTNAME", "TERM", "container", "working_dir"]);
 }
+
+#[test]
+fn the_command_takes_every_key_that_a_worker_imports() {
+    for key in KEYS.iter().filter(|key| matches!(key.import, Import::Value)) {
+        assert!(longshore_wire::adoption::is_importable_key(key.name()), "{}", key.path);
+    }
+}
