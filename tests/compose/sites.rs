@@ -119,6 +119,33 @@ fn a_sites_change_concerns_neither_another_flow_nor_a_canary_elsewhere() {
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }
 
+#[test]
+fn a_sites_dotenv_in_latin_1_works_as_with_plain_compose() {
+    let Some(mut fleet) = Fleet::start() else { return };
+    fleet.wait_node("worker-1", "ready");
+    fleet.cli.text(&["node", "label", "worker-1", "site=ulm"]);
+    let project = "services:\n  web: {image: 'box:1', init: true, command: sleep 900, secrets: [city]}\n\
+        secrets:\n  city: {environment: CITY}\n";
+    let site = fleet.write("stack/sites/ulm", &[("compose.site.yaml", "services: {web: {hostname: ulm}}")]);
+    let apply = |dotenv: &[u8]| {
+        fs::write(site.join(".env"), dotenv).unwrap();
+        fleet.apply(&[("app.toml", APP), ("compose.yaml", project)], &[])
+    };
+    let read = "od -An -tx1 /run/secrets/city";
+    assert_applied(apply(b"# B\xfcro\nCOMPOSE_FILE=compose.yaml"), false, &["cannot be combined with COMPOSE_FILE"]);
+    for (dotenv, expected) in [(b"CITY=M\xfc", "4d fc"), (b"CITY=M\xe4", "4d e4")] {
+        assert_applied(apply(dotenv), true, &[]);
+        assert_eq!(fleet.exec("web", read), expected);
+    }
+
+    fleet.worker.kill();
+    let target = fleet.engine.dir.path().join("plain");
+    let exported = fleet.worker.command(&["local", "export", "stack", target.to_str().unwrap()]);
+    assert!(exported.status.success(), "{exported:?}");
+    fleet.engine.compose("plain", "up -d");
+    assert_eq!(fleet.exec("web", read), "4d e4");
+}
+
 /// Packs an app with these further files. Returns whether that has succeeded, and its messages.
 fn pack(files: &[(String, String)]) -> (bool, String) {
     let dir = tempfile::tempdir().unwrap();

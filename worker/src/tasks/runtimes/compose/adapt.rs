@@ -14,6 +14,7 @@ use super::{Project, checks, images, networks, volumes};
 use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::engine::{EngineInfo, NO_SELINUX_LABEL, WORKER_LABEL, worker_id};
 use crate::tasks::runtimes::plan::RunPlan;
+use longshore_archive::Dotenv;
 use longshore_archive::compose::items;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -147,8 +148,8 @@ impl Project {
         let used = items(service.get(key)).iter().filter_map(|item| definitions.get(item["source"].as_str()?));
         let describe = |definition: &Resource| {
             let value = definition.environment.as_ref().map(|name| {
-                let dotenv = || std::fs::read_to_string(launch.dir.join(self.project_dir()).join(".env")).ok();
-                launch.variables.0.get(name).cloned().or_else(|| Some(dotenv_input(&dotenv()?, name)))
+                let dotenv = || Dotenv::read(&launch.dir.join(self.project_dir()));
+                launch.variables.0.get(name).cloned().or_else(|| Some(dotenv_input(&dotenv()?.text(), name)))
             });
             json!([definition, value]).to_string()
         };

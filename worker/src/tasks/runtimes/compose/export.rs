@@ -23,6 +23,7 @@ use crate::data_dir::create_private_dir;
 use crate::tasks::process::clock::boot_ms;
 use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::plan::RunPlan;
+use longshore_archive::Dotenv;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure};
 use serde::Serialize;
@@ -190,19 +191,19 @@ impl Project {
     }
 
     /// Returns the lines that define the variables from which secrets and configs take their content.
-    fn dotenv(&self, model: &Model, launch: &LaunchSpec) -> String {
+    fn dotenv(&self, model: &Model, launch: &LaunchSpec) -> Vec<u8> {
         let names = model.secrets.values().chain(model.configs.values()).filter_map(|it| it.environment.as_ref());
         let names = BTreeSet::from_iter(names);
         if names.is_empty() {
-            return String::new();
+            return Vec::new();
         }
-        let of_app = fs::read_to_string(launch.dir.join(self.project_dir()).join(DOTENV_FILE)).unwrap_or_default();
+        let of_app = Dotenv::read(&launch.dir.join(self.project_dir())).unwrap_or_default();
         // Compose's own variables would select other files, or another name.
-        let of_app = of_app.lines().filter(|line| !line.starts_with("COMPOSE_")).map(|line| format!("{line}\n"));
+        let of_app = of_app.lines().filter(|line| !line.starts_with(b"COMPOSE_")).map(|line| [line, b"\n"].concat());
         let rendered = launch.variables.0.iter().filter(|(name, _)| names.contains(name)).map(|(name, value)| {
             format!("{name}=\"{}\"\n", value.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "$$"))
         });
-        of_app.chain(rendered).collect()
+        of_app.chain(rendered.map(String::into_bytes)).flatten().collect()
     }
 }
 
@@ -259,13 +260,13 @@ fn missing_features(spec: &TaskSpec, model: &Model) -> Vec<String> {
 }
 
 /// Only the directory keeps other users from the mounted files, because containers may run as any user.
-fn write_model(target: &Path, model: &Model, dotenv: &str) -> io::Result<()> {
+fn write_model(target: &Path, model: &Model, dotenv: &[u8]) -> io::Result<()> {
     let create = |name| File::options().write(true).create(true).truncate(true).mode(0o600).open(target.join(name));
     create_private_dir(target)?;
     fs::set_permissions(target, Permissions::from_mode(0o700))?;
     // JSON is also YAML.
     writeln!(create(PARTIAL_MODEL_FILE)?, "{}", serde_json::to_string_pretty(model)?)?;
-    if dotenv.is_empty() { Ok(()) } else { create(DOTENV_FILE)?.write_all(dotenv.as_bytes()) }
+    if dotenv.is_empty() { Ok(()) } else { create(DOTENV_FILE)?.write_all(dotenv) }
 }
 
 fn unwritable(error: io::Error) -> ProjectError {
