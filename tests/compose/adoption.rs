@@ -1,6 +1,7 @@
 //! Taking over a project that was started by hand, and starting beside one.
 
 mod import;
+mod keys;
 mod neighbours;
 mod oracle;
 mod waves;

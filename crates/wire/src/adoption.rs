@@ -18,12 +18,14 @@ pub const MAX_IMPORT_BYTES: usize = 1 << 20;
 pub const ACCEPT_ALL: &str = "*";
 
 /// The keys of a service whose texts may be secrets in an [`Edit`].
-pub const TEXT_KEYS: [&str; 5] = ["command", "entrypoint", "environment", "healthcheck", "labels"];
+pub const TEXT_KEYS: [&str; 6] = ["annotations", "command", "entrypoint", "environment", "healthcheck", "labels"];
 /// The other keys of a service that an [`Edit`] may set.
-const OTHER_KEYS: &str = "cap_add cap_drop container_name cpus depends_on deploy device_cgroup_rules devices dns \
-    dns_search extra_hosts gpus group_add hostname image init ipc mem_limit network_mode networks pid ports privileged \
-    profiles read_only restart scale security_opt shm_size stop_grace_period stop_signal sysctls tmpfs tty ulimits user \
-    volumes working_dir";
+const OTHER_KEYS: &str = "blkio_config cap_add cap_drop cgroup cgroup_parent container_name cpu_period cpu_quota \
+    cpu_rt_period cpu_rt_runtime cpu_shares cpus cpuset depends_on deploy device_cgroup_rules devices dns dns_opt \
+    dns_search domainname extra_hosts gpus group_add hostname image init ipc logging mac_address mem_limit \
+    mem_reservation mem_swappiness memswap_limit network_mode networks oom_kill_disable oom_score_adj pid pids_limit \
+    ports privileged profiles read_only restart runtime scale security_opt shm_size stdin_open stop_grace_period \
+    stop_signal storage_opt sysctls tmpfs tty ulimits user userns_mode uts volumes working_dir";
 
 /// An adoption is a switch from the specification "hand-run".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -115,13 +115,19 @@ impl Engine {
         if image["Architecture"] != "" {
             return Ok(image["Config"].clone());
         }
-        // The container never starts, but it needs a command in case the image has none.
-        let config = json!({"Image": image["Id"], "Cmd": ["true"], "NetworkDisabled": true});
+        Ok(self.inspect_unstarted(json!({"Image": image["Id"]})).await?["Config"].take())
+    }
+
+    /// Describes the container that `config` would give. That is created and removed, but never runs.
+    pub(crate) async fn inspect_unstarted(&self, mut config: Value) -> Result<Value, Error> {
+        // It needs a command in case the image has none.
+        config["Cmd"] = json!(["true"]);
+        config["NetworkDisabled"] = json!(true);
         let created = self.post("/containers/create").json(config).call().await?;
         let id = created["Id"].as_str().unwrap_or_default();
         let container = self.get(&format!("/containers/{id}/json")).call().await;
         self.remove(id).await;
-        Ok(container?["Config"].take())
+        container
     }
 
     /// Returns a container's output from now until it exits.

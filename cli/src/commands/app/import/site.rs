@@ -254,7 +254,7 @@ fn check_keys(edit: &ComposeEdit) -> anyhow::Result<()> {
 /// Returns the name by which `--secret` and `--plain` know an edit: that of its variable, its label or its key.
 fn name_of(edit: &ComposeEdit) -> &str {
     match &edit.path[..] {
-        [_, _, key, name] if key == "environment" || key == "labels" => name,
+        [_, _, key, name] if ["annotations", "environment", "labels"].contains(&key.as_str()) => name,
         [_, _, key, ..] | [_, key] => key,
         _ => "",
     }

@@ -10,6 +10,7 @@
 
 mod compare;
 pub(super) mod copy;
+mod defaults;
 mod files;
 mod import;
 mod keys;

@@ -1,9 +1,10 @@
 //! Compares a hand-run project's containers and their neighbours with the new model. Each difference comes with what
-//! would keep it, so a refusal and an import cannot disagree. Changes nothing.
+//! would keep it, so a refusal and an import cannot disagree. Changes neither project.
 
+use super::defaults::Defaults;
 use super::mounts::{OldMount, find_added_mounts};
 use super::networks::Networks;
-use super::settings::{Change, Inspected, Settings, engine_defaults};
+use super::settings::{Change, Inspected, Settings};
 use super::{files, spelling};
 use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::compose::Project;
@@ -33,14 +34,20 @@ impl Project {
         for difference in neighbours.into_iter().chain(files::find_other_disks(old, copies, &new.mounts.data)) {
             found.add_unimportable(difference);
         }
-        let networks = Networks { old, new: &new.model, existing: self.engine.get("/networks").call().await? };
-        let project_dir = launch.dir.join(self.project_dir());
-        let services = Services { launch, old, new, networks, project_dir, accepted: &self.adopt_accept };
+        let services = Services {
+            launch,
+            old,
+            new,
+            networks: Networks { old, new: &new.model, existing: self.engine.get("/networks").call().await? },
+            project_dir: launch.dir.join(self.project_dir()),
+            accepted: &self.adopt_accept,
+        };
+        let mut defaults = Defaults::new(&self.engine, launch, new);
         for container in old.containers.iter().filter(|container| container.is_replica()) {
             if new.model.services.contains_key(container.service()) {
-                services.compare(container, &self.inspect(old, container).await?, &mut found);
+                services.compare(container, &self.inspect(old, container, &mut defaults).await?, &mut found);
             } else if container.may_run() || !old.is_running() {
-                let remedies = services.add(container, &self.inspect(old, container).await?);
+                let remedies = services.add(container, &self.inspect(old, container, &mut defaults).await?);
                 found.add(Difference::new(Kind::Service, container.service(), ""), remedies);
             }
         }
@@ -51,19 +58,27 @@ impl Project {
         Ok(found)
     }
 
-    async fn inspect(&self, old: &HandRun, container: &Container) -> Result<Inspected, Error> {
+    async fn inspect(
+        &self,
+        old: &HandRun,
+        container: &Container,
+        defaults: &mut Defaults<'_>,
+    ) -> Result<Inspected, Error> {
         let mut container = self.engine.get(&format!("/containers/{}/json", container.id)).call().await?;
         // Compose names the service whose namespace a container shares, and the engine names its container.
-        let mode = &mut container["HostConfig"]["NetworkMode"];
-        if let Some(host) = old.containers.iter().find(|host| *mode == format!("container:{}", host.id)) {
-            *mode = json!(format!("service:{}", host.service()));
+        for name in ["IpcMode", "NetworkMode", "PidMode"] {
+            let mode = &mut container["HostConfig"][name];
+            if let Some(host) = old.containers.iter().find(|host| *mode == format!("container:{}", host.id)) {
+                *mode = json!(format!("service:{}", host.service()));
+            }
         }
+        let defaults = defaults.of(&container).await?;
         let mut image = match self.engine.image(container["Image"].as_str().unwrap_or_default()).await {
-            Err(error) if error.is_not_found() => return Ok(Inspected { container, image: Value::Null }),
+            Err(error) if error.is_not_found() => return Ok(Inspected { container, image: Value::Null, defaults }),
             image => image?,
         };
         image["Config"] = self.engine.image_config(&image).await?;
-        Ok(Inspected { container, image })
+        Ok(Inspected { container, image, defaults })
     }
 
     /// Finds the other containers that would stay behind on the project's data, networks or namespaces.
@@ -138,12 +153,12 @@ impl Services<'_> {
         let name = container.service();
         let service = &self.new.model.services.get(name).map(spelling::service).unwrap_or_default();
         let image = self.new.images.get(name).unwrap_or(&Value::Null);
-        let (engine, network_edits) = (&engine_defaults(&old.container), &self.networks.keep(name, &old.container));
+        let network_edits = &self.networks.keep(name, &old.container);
         for network in self.networks.find_left(container) {
             found.add(Difference::new(Kind::Network, network, name), network_edits.clone());
         }
         let (rendered, dotenv) = (rendered_text(self.launch), Dotenv::read(&self.project_dir).unwrap_or_default());
-        for Change { difference, edits } in (Settings { name, old, service, image, engine, network_edits }).compare() {
+        for Change { difference, edits } in (Settings { name, old, service, image, network_edits }).compare() {
             let (is_variable, variable) = (difference.kind == Kind::Variable, difference.name.as_str());
             if is_variable && self.is_intended(variable, &service["environment"][variable], &rendered) {
                 found.intended.insert(difference);
@@ -182,13 +197,6 @@ impl Services<'_> {
         self.compare_settings(container, inspected, &mut own);
         let key = |key, value| Edit::merge(&["services", name, key], value);
         let mut edits = vec![key("image", json!(container.config.image))];
-        if inspected.container["HostConfig"]["Init"] == true {
-            edits.push(key("init", json!(true)));
-        }
-        let ulimits = spelling::ulimits(&inspected.container);
-        if spelling::is_set(&ulimits) && !spelling::is_on_podman(&inspected.container) {
-            edits.push(key("ulimits", ulimits));
-        }
         if !["-", "_"].iter().any(|it| container.name().starts_with(&format!("{}{it}{name}{it}", self.old.name))) {
             edits.push(key("container_name", json!(container.name())));
         }

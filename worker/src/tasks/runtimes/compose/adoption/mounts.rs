@@ -36,10 +36,17 @@ impl OldMount<'_> {
         let inherits = of_app.is_some_and(|it| !it.get("volumes_from").is_null());
         let same_target = of_app.iter().flat_map(|it| &it.volumes).find(|it| it.target.as_path() == mount.destination);
         let changes_access = same_target.is_some_and(|it| it.read_only == mount.is_writable);
+        let by_target = Difference::new(Kind::Mount, &mount.destination.display().to_string(), service);
         if !mount.name.is_empty() {
             if changes_access || (!inherits && same_target.is_none()) {
-                let target = mount.destination.display().to_string();
-                found.add(Difference::new(Kind::Mount, &target, service), self.keep_volume());
+                found.add(by_target, self.keep_volume());
+            }
+            return;
+        }
+        // A mount of the type `tmpfs` has no source.
+        if mount.source.as_os_str().is_empty() {
+            if same_target.is_none() {
+                found.add_unimportable(by_target);
             }
             return;
         }

@@ -36,6 +36,10 @@ impl Networks<'_> {
     pub(super) fn keep(&self, service: &str, container: &Value) -> Vec<Edit> {
         let (of_mode, of_networks) = (["services", service, "network_mode"], ["services", service, "networks"]);
         let mode = container["HostConfig"]["NetworkMode"].as_str().unwrap_or_default();
+        // The engine has only the id of a neighbour, which changes when that is replaced.
+        if mode.starts_with("container:") {
+            return Vec::new();
+        }
         if mode.starts_with("service:") || NETWORK_MODES.contains(&mode) {
             return vec![Edit::merge(&of_mode, json!(mode)), Edit::replace(&of_networks, Value::Null)];
         }
@@ -66,7 +70,10 @@ impl Networks<'_> {
             definition["internal"] = json!(true);
         }
         let of_app = self.new.networks.get(key);
-        let has_address = !attachment["ipv4_address"].is_null();
+        if !attachment["ipv6_address"].is_null() {
+            definition["enable_ipv6"] = json!(true);
+        }
+        let has_address = ["ipv4_address", "ipv6_address"].iter().any(|key| !attachment[key].is_null());
         let lacks_subnets = has_address && of_app.is_none_or(|it| it.subnets().next().is_none());
         if lacks_subnets {
             let subnets = items(&network["IPAM"]["Config"]).iter().map(|it| json!({"subnet": it["Subnet"]}));

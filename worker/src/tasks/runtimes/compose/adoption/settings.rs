@@ -1,35 +1,31 @@
 //! Compares the settings of an old container with those of the service that replaces it, and finds the edits that would
 //! keep them. Does no IO.
 
-use super::keys::{Additions, Import, KEYS, Key, Shape};
-use super::spelling::{self, as_list, is_on_podman, is_set, text};
+use super::keys::{Additions, Import, KEYS, Key, Shape, is_remote_log};
+use super::spelling::{as_list, is_on_podman, is_set, text};
 use crate::tasks::runtimes::compose::difference::{Difference, Kind};
 use longshore_archive::compose::{entries, items};
 use longshore_wire::adoption::Edit;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The `PATH` of a container whose image sets none.
-const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-const DEFAULT_SHM_BYTES: u64 = 64 << 20;
-
 /// The engine's whole description of an old container. It holds secrets, and so lacks `Debug`.
 pub(super) struct Inspected {
     pub(super) container: Value,
     /// Null if the engine has forgotten the image, as the containerd store does when its tag moves.
     pub(super) image: Value,
+    /// What the engine gives a container that sets nothing.
+    pub(super) defaults: Value,
 }
 
 /// The two sides of a service. What a side does not set comes from its image, or else from the engine.
 pub(super) struct Settings<'a> {
     pub(super) name: &'a str,
     pub(super) old: &'a Inspected,
-    /// As [`spelling::service`] returns it. Null if the app lacks the service.
+    /// As [`super::spelling::service`] returns it. Null if the app lacks the service.
     pub(super) service: &'a Value,
     /// The engine's description of the service's image.
     pub(super) image: &'a Value,
-    /// See [`engine_defaults`].
-    pub(super) engine: &'a Value,
     /// What gives the service all of the old container's networks.
     pub(super) network_edits: &'a [Edit],
 }
@@ -51,13 +47,16 @@ impl Settings<'_> {
         for key in keys {
             for entry in self.changed_entries(key) {
                 let difference = match key.shape {
+                    Shape::Set | Shape::Command | Shape::Map(Kind::Setting) => {
+                        Difference::new(Kind::Setting, key.name(), self.name)
+                    }
                     Shape::Map(kind) | Shape::List(kind, _) => Difference::new(kind, &entry, self.name),
-                    Shape::Set | Shape::Command => Difference::new(Kind::Setting, key.name(), self.name),
                 };
                 let edits = match key.import {
-                    Import::Value => self.keep(key, &entry),
+                    Import::Unless(is_lost) if is_lost(&self.old.container) => Vec::new(),
+                    Import::Value | Import::Unless(_) => vec![self.keep(key, &entry)],
                     Import::Networks => self.network_edits.to_vec(),
-                    Import::Never => Vec::new(),
+                    Import::Log => Vec::from_iter(self.keep_log()),
                 };
                 changes.push(Change { difference, edits });
             }
@@ -67,7 +66,7 @@ impl Settings<'_> {
 
     fn changed_entries(&self, key: &Key) -> Vec<String> {
         let [old, old_image, new_image, engine] =
-            [&self.old.container, &self.old.image, self.image, self.engine].map(|it| split(key, &key.read(it)));
+            [&self.old.container, &self.old.image, self.image, &self.old.defaults].map(|it| split(key, &key.read(it)));
         let new = split(key, &key.find(self.service));
         let may_add = match key.additions {
             Additions::Refused => false,
@@ -92,12 +91,15 @@ impl Settings<'_> {
         BTreeSet::from_iter(old.keys().chain(new.keys())).into_iter().filter(has_changed).cloned().collect()
     }
 
-    /// Returns the edits that give the service the old container's value of one setting.
-    fn keep(&self, key: &Key, entry: &str) -> Vec<Edit> {
+    /// Returns the edit that gives the service the old container's value of one setting.
+    fn keep(&self, key: &Key, entry: &str) -> Edit {
         let (old, new) = (selected(key, &key.read(&self.old.container)), key.find(self.service));
         let mut path = vec!["services", self.name];
         path.extend(key.path_in(self.service).split('/'));
-        let edit = match key.shape {
+        match key.shape {
+            Shape::Map(Kind::Setting) if !new[entry].is_null() => {
+                Edit::replace(&[&path[..], &[entry]].concat(), old[entry].clone())
+            }
             // A variable without a value is unset, whereas a reset one could still come from an `env_file`.
             Shape::Map(_) => Edit::merge(&[&path[..], &[entry]].concat(), old[entry].clone()),
             // If it is enough to add to the app's list, the site also gets what later versions add.
@@ -108,13 +110,13 @@ impl Settings<'_> {
             _ if old.is_null() => Edit::replace(&path, Value::Null),
             Shape::Set if (old.is_array() || old.is_object()) && !new.is_null() => Edit::replace(&path, old),
             Shape::Set | Shape::Command => Edit::merge(&path, old),
-        };
-        let mut edits = vec![edit];
-        if key.name() == "healthcheck" && self.service["healthcheck"].is_null() {
-            let timing = spelling::health_timing(&self.old.container);
-            edits.extend(timing.map(|(it, value)| Edit::merge(&["services", self.name, "healthcheck", it], value)));
         }
-        edits
+    }
+
+    fn keep_log(&self) -> Option<Edit> {
+        let log = &self.old.container["HostConfig"]["LogConfig"];
+        let logging = json!({"driver": log["Type"], "options": log["Config"]});
+        (!is_remote_log(&text(&log["Type"]))).then(|| Edit::replace(&["services", self.name, "logging"], logging))
     }
 }
 
@@ -154,23 +156,6 @@ fn split(key: &Key, value: &Value) -> Values {
         }
     }
     values
-}
-
-/// Returns what the engine has added to a container, in the form of its description.
-pub(super) fn engine_defaults(container: &Value) -> Value {
-    if !is_on_podman(container) {
-        return json!({"HostConfig": {"ShmSize": DEFAULT_SHM_BYTES}});
-    }
-    // Docker has such defaults too, but only Podman lists them.
-    let config = &container["Config"];
-    // Its default is in the image's /etc/passwd, which the engine does not describe.
-    let home = items(&config["Env"]).iter().find(|it| text(it).starts_with("HOME="));
-    let (path, hostname) = (format!("PATH={DEFAULT_PATH}"), format!("HOSTNAME={}", text(&config["Hostname"])));
-    json!({"Config": {
-        "Env": [home, path, hostname, "TERM=xterm", "container=podman"],
-        "WorkingDir": "/",
-        "StopSignal": config["StopSignal"],
-    }})
 }
 
 #[cfg(test)]

@@ -26,8 +26,16 @@ pub(super) fn service(service: &Service) -> Value {
     if service["healthcheck"]["disable"] == true {
         service["healthcheck"]["test"] = json!(["NONE"]);
     }
-    if let Some(condition) = service["deploy"]["restart_policy"]["condition"].as_str() {
-        service["restart"] = json!(if condition == "any" { "always" } else { condition });
+    let policy = &service["deploy"]["restart_policy"];
+    if let Some(condition) = policy["condition"].as_str() {
+        service["restart"] =
+            restart_policy(if condition == "any" { "always" } else { condition }, &policy["max_attempts"]);
+    }
+    let links = items(&service["links"]).iter().chain(items(&service["external_links"]));
+    service["links"] = links.filter_map(|link| link.as_str()?.rsplit(':').next()).collect();
+    let of_networks = gather(networks_of(&service), "mac_address");
+    if is_set(&of_networks) {
+        service["mac_address"] = of_networks;
     }
     service
 }
@@ -48,11 +56,10 @@ fn port_of_service(port: &Value) -> String {
 
 fn device_of_service(device: &Value) -> Option<String> {
     // Older releases of Compose keep the short syntax.
-    let long = || [text(&device["source"]), text(&device["target"])].join(":");
+    let long = || ["source", "target", "permissions"].map(|key| text(&device[key])).join(":");
     let short = device.as_str().map_or_else(long, str::to_owned);
-    let mut paths = short.split(':').filter(|part| part.starts_with('/'));
-    let source = paths.next()?;
-    Some(format!("{source}:{}", paths.next().unwrap_or(source)))
+    let (paths, others): (Vec<_>, Vec<_>) = short.split(':').partition(|part| part.starts_with('/'));
+    Some(short_device(paths.first()?, paths.last()?, others.last().unwrap_or(&"")))
 }
 
 /// Iterates over a service's entries under `networks`.
@@ -100,7 +107,17 @@ fn short_port(address: &str, published: &str, target: &str) -> String {
 
 pub(super) fn devices(container: &Value) -> Value {
     let devices = items(&container["HostConfig"]["Devices"]).iter();
-    devices.map(|it| format!("{}:{}", text(&it["PathOnHost"]), text(&it["PathInContainer"]))).collect()
+    let short = |it: &Value| {
+        short_device(&text(&it["PathOnHost"]), &text(&it["PathInContainer"]), &text(&it["CgroupPermissions"]))
+    };
+    devices.map(short).collect()
+}
+
+fn short_device(source: &str, target: &str, permissions: &str) -> String {
+    match permissions {
+        "" | "rwm" => format!("{source}:{target}"),
+        _ => format!("{source}:{target}:{permissions}"),
+    }
 }
 
 pub(super) fn gpus(container: &Value) -> Value {
@@ -123,23 +140,52 @@ pub(super) fn grace_period(container: &Value) -> Value {
 }
 
 pub(super) fn restart(container: &Value) -> Value {
-    json!(container["HostConfig"]["RestartPolicy"]["Name"].as_str().filter(|name| *name != "no"))
+    let policy = &container["HostConfig"]["RestartPolicy"];
+    restart_policy(&text(&policy["Name"]), &policy["MaximumRetryCount"])
 }
 
-/// Returns the keys of a container's `healthcheck` besides `test`. The engine's defaults would delay the first check.
-pub(super) fn health_timing(container: &Value) -> impl Iterator<Item = (&'static str, Value)> {
-    let check = &container["Config"]["Healthcheck"];
-    let times = [("interval", "Interval"), ("timeout", "Timeout"), ("start_period", "StartPeriod")];
-    let times = times.into_iter().filter_map(|(key, name)| {
-        let millis = check[name].as_u64().filter(|nanos| *nanos > 0)? / 1_000_000;
-        Some((key, json!(if millis % 1000 == 0 { format!("{}s", millis / 1000) } else { format!("{millis}ms") })))
-    });
-    times.chain(is_set(&check["Retries"]).then(|| ("retries", check["Retries"].clone())))
+fn restart_policy(name: &str, max_attempts: &Value) -> Value {
+    match name {
+        "no" => Value::Null,
+        "on-failure" if is_set(max_attempts) => json!(format!("{name}:{max_attempts}")),
+        _ => json!(name),
+    }
+}
+
+pub(super) fn duration(nanos: &Value) -> Value {
+    match nanos.as_u64().unwrap_or_default() / 1_000_000 {
+        0 => Value::Null,
+        millis if millis % 1000 == 0 => json!(format!("{}s", millis / 1000)),
+        millis => json!(format!("{millis}ms")),
+    }
 }
 
 pub(super) fn cpus(container: &Value) -> Value {
     let nanos = container["HostConfig"]["NanoCpus"].as_f64();
     json!(nanos.map(|nanos| (nanos / 1e6).round() / 1e3))
+}
+
+/// The engine's default is twice the memory limit.
+pub(super) fn swap_limit(container: &Value) -> Value {
+    let host = &container["HostConfig"];
+    let default = host["Memory"].as_i64().unwrap_or_default().saturating_mul(2);
+    json!(host["MemorySwap"].as_i64().filter(|limit| *limit != default))
+}
+
+pub(super) fn blkio(container: &Value) -> Value {
+    let host = &container["HostConfig"];
+    let lowercase =
+        |device: &Value| Value::from_iter(entries(device).map(|(key, it)| (key.to_lowercase(), it.clone())));
+    let per_device = |name: &str| Value::from_iter(items(&host[name]).iter().map(lowercase));
+    let keys = [
+        ("weight", host["BlkioWeight"].clone()),
+        ("weight_device", per_device("BlkioWeightDevice")),
+        ("device_read_bps", per_device("BlkioDeviceReadBps")),
+        ("device_read_iops", per_device("BlkioDeviceReadIOps")),
+        ("device_write_bps", per_device("BlkioDeviceWriteBps")),
+        ("device_write_iops", per_device("BlkioDeviceWriteIOps")),
+    ];
+    keys.into_iter().filter(|(_, value)| is_set(value)).collect()
 }
 
 pub(super) fn ulimits(container: &Value) -> Value {
@@ -159,7 +205,7 @@ pub(super) fn hostname(container: &Value) -> Value {
     if is_own && is_chosen(container, name) { name.clone() } else { Value::Null }
 }
 
-/// Returns the name of each network of a container, with the names and the address that its project has chosen there.
+/// Returns the name of each network of a container, with the names and the addresses that its project has chosen there.
 pub(super) fn attachments(container: &Value) -> impl Iterator<Item = (&String, Value)> {
     let networks = entries(&container["NetworkSettings"]["Networks"]).filter(|(name, _)| *name != "host");
     networks.map(|(name, endpoint)| {
@@ -167,9 +213,18 @@ pub(super) fn attachments(container: &Value) -> impl Iterator<Item = (&String, V
         let keys = [
             ("aliases", items(&endpoint["Aliases"]).iter().filter(is_own).cloned().collect()),
             ("ipv4_address", endpoint["IPAMConfig"]["IPv4Address"].clone()),
+            ("ipv6_address", endpoint["IPAMConfig"]["IPv6Address"].clone()),
+            ("link_local_ips", endpoint["IPAMConfig"]["LinkLocalIPs"].clone()),
         ];
         (name, keys.into_iter().filter(|(_, value)| is_set(value)).collect())
     })
+}
+
+/// Returns the names under which a container finds those that it is linked to. Compose adds numbered ones of its own.
+pub(super) fn link_aliases(container: &Value) -> Value {
+    let is_numbered = |alias: &str| alias.rsplit_once(['-', '_']).is_some_and(|(_, end)| end.parse::<u32>().is_ok());
+    let links = entries(&container["NetworkSettings"]["Networks"]).flat_map(|(_, endpoint)| items(&endpoint["Links"]));
+    links.filter_map(|link| link.as_str()?.rsplit(':').next()).filter(|alias| !is_numbered(alias)).collect()
 }
 
 /// Whether a name of a container is neither the engine's nor Compose's default.

@@ -1,15 +1,21 @@
 //! Tests of the comparison, with descriptions in the form that Docker 28 and Compose give them.
 
+use super::super::{defaults, spelling};
 use super::*;
 
 fn compare(container: &Value, service: Value) -> Vec<Change> {
     let image = json!({"Config": {"Env": ["PATH=/bin", "PG=15"], "Cmd": ["sh"]}});
+    let bare = json!({
+        "CgroupnsMode": "private", "IpcMode": "private", "Runtime": "runc", "ShmSize": 64 << 20,
+        "LogConfig": {"Type": "json-file", "Config": {"max-file": "3"}}, "Memory": 1000, "MemorySwap": 2000,
+        "Ulimits": [{"Name": "nofile", "Hard": 1024, "Soft": 1024}],
+    });
+    let defaults = if is_on_podman(container) { defaults::of_podman(container) } else { defaults::of_docker(&bare) };
     let settings = Settings {
         name: "web",
-        old: &Inspected { container: container.clone(), image },
+        old: &Inspected { container: container.clone(), image, defaults },
         service: &spelling::service(&serde_json::from_value(service).unwrap()),
         image: &json!({"Config": {"Env": ["PG=16"]}}),
-        engine: &engine_defaults(container),
         network_edits: &[],
     };
     settings.compare()
@@ -61,7 +67,148 @@ fn podmans_defaults_are_not_the_projects_settings() {
 
 #[test]
 fn the_command_takes_every_key_that_a_worker_imports() {
-    for key in KEYS.iter().filter(|key| matches!(key.import, Import::Value)) {
+    for key in KEYS.iter().filter(|key| !matches!(key.import, Import::Networks) && key.path != "links") {
         assert!(longshore_wire::adoption::is_importable_key(key.name()), "{}", key.path);
     }
+}
+
+/// The name of a setting, the part of a container's description that has it, and the part of a service that sets it.
+fn examples() -> Vec<(&'static str, Value, Value)> {
+    let host = |name: &'static str, field: &str, described: Value, value: Value| {
+        (name, json!({"HostConfig": {field: described}}), json!({name: value}))
+    };
+    let same = |name, field, value: Value| host(name, field, value.clone(), value);
+    let config =
+        |name: &'static str, field: &str, value: Value| (name, json!({"Config": {field: value}}), json!({name: value}));
+    let network = |name, endpoint: Value, attachment: Value| {
+        (name, json!({"NetworkSettings": {"Networks": {"a": endpoint}}}), json!({"networks": {"default": attachment}}))
+    };
+    let rate = json!({"device_read_bps": [{"path": "/dev/sda", "rate": "9"}]});
+    let restart = json!({"HostConfig": {"RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 3}}});
+    vec![
+        same("init", "Init", json!(true)),
+        host("ulimits", "Ulimits", json!([{"Name": "nproc", "Hard": 9, "Soft": 9}]), json!({"nproc": 9})),
+        host(
+            "ulimits",
+            "Ulimits",
+            json!([{"Name": "core", "Hard": 1, "Soft": 0}]),
+            json!({"core": {"soft": 0, "hard": 1}}),
+        ),
+        same("annotations", "Annotations", json!({"a": "b"})),
+        host("blkio_config", "BlkioWeight", json!(300), json!({"weight": 300})),
+        host("blkio_config", "BlkioDeviceReadBps", json!([{"Path": "/dev/sda", "Rate": 9}]), rate),
+        same("cgroup", "CgroupnsMode", json!("host")),
+        same("cgroup_parent", "CgroupParent", json!("a")),
+        same("cpu_period", "CpuPeriod", json!(50_000)),
+        same("cpu_quota", "CpuQuota", json!(25_000)),
+        same("cpu_rt_period", "CpuRealtimePeriod", json!(1000)),
+        same("cpu_rt_runtime", "CpuRealtimeRuntime", json!(900)),
+        same("cpu_shares", "CpuShares", json!(512)),
+        same("cpuset", "CpusetCpus", json!("0")),
+        same("dns_opt", "DnsOptions", json!(["ndots:2"])),
+        config("domainname", "Domainname", json!("shop.example")),
+        (
+            "healthcheck",
+            json!({"Config": {"Healthcheck": {"Interval": 1_500_000_000}}}),
+            json!({"healthcheck": {"interval": "1.5s"}}),
+        ),
+        ("healthcheck", json!({"Config": {"Healthcheck": {"Retries": 9}}}), json!({"healthcheck": {"retries": 9}})),
+        same("ipc", "IpcMode", json!("service:db")),
+        network("ipv6_address", json!({"IPAMConfig": {"IPv6Address": "fd00::9"}}), json!({"ipv6_address": "FD00::9"})),
+        network(
+            "link_local_ips",
+            json!({"IPAMConfig": {"LinkLocalIPs": ["169.254.1.1"]}}),
+            json!({"link_local_ips": ["169.254.1.1"]}),
+        ),
+        (
+            "links",
+            json!({"NetworkSettings": {"Networks": {"a": {"Links": ["p-db-1:pg", "p-db-1:db-1", "p-db-1:p-db-1"]}}}}),
+            json!({"links": ["db:pg"]}),
+        ),
+        host(
+            "logging",
+            "LogConfig",
+            json!({"Type": "local", "Config": {"max-size": "1g"}}),
+            json!({"options": {"max-size": "1g"}}),
+        ),
+        config("mac_address", "MacAddress", json!("02:42:ac:11:65:43")),
+        host("mem_reservation", "MemoryReservation", json!(1000), json!("1000")),
+        same("mem_swappiness", "MemorySwappiness", json!(10)),
+        same("memswap_limit", "MemorySwap", json!(-1)),
+        same("network_mode", "NetworkMode", json!("service:vpn")),
+        same("oom_kill_disable", "OomKillDisable", json!(true)),
+        same("oom_score_adj", "OomScoreAdj", json!(-500)),
+        same("pid", "PidMode", json!("service:db")),
+        (
+            "pids_limit",
+            json!({"HostConfig": {"PidsLimit": 9}}),
+            json!({"deploy": {"resources": {"limits": {"pids": 9}}}}),
+        ),
+        ("restart", restart, json!({"deploy": {"restart_policy": {"condition": "on-failure", "max_attempts": 3}}})),
+        same("runtime", "Runtime", json!("nvidia")),
+        host("security_opt", "SecurityOpt", json!(["seccomp={}"]), json!(["seccomp:./profile.json"])),
+        config("stdin_open", "OpenStdin", json!(true)),
+        same("storage_opt", "StorageOpt", json!({"size": "1G"})),
+        same("userns_mode", "UsernsMode", json!("host")),
+        same("uts", "UTSMode", json!("host")),
+    ]
+}
+
+#[test]
+fn a_setting_is_a_difference_exactly_if_the_app_lacks_it() {
+    let is_compared = |(name, container, service): &(&str, Value, Value)| {
+        names(container, json!({})) == [*name] && names(container, service.clone()).is_empty()
+    };
+    let missed = Vec::from_iter(examples().into_iter().filter(|it| !is_compared(it)).map(|(name, ..)| name));
+    assert_eq!(missed, [""; 0]);
+}
+
+#[test]
+fn a_devices_permissions_and_the_number_of_restarts_are_compared() {
+    let container = json!({"HostConfig": {
+        "Devices": [{"PathOnHost": "/dev/a", "PathInContainer": "/dev/a", "CgroupPermissions": "r"}],
+        "RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 3},
+    }});
+    assert_eq!(names(&container, json!({"devices": ["/dev/a"], "restart": "on-failure"})), ["/dev/a", "restart"]);
+    for device in [json!("/dev/a:r"), json!({"source": "/dev/a", "target": "/dev/a", "permissions": "r"})] {
+        assert_eq!(names(&container, json!({"devices": [device], "restart": "on-failure:3"})), [""; 0]);
+    }
+}
+
+#[test]
+fn the_engines_defaults_are_not_the_projects_settings() {
+    let container = json!({"HostConfig": {
+        "Ulimits": [{"Name": "nofile", "Hard": 1024, "Soft": 1024}, {"Name": "nproc", "Hard": 9, "Soft": 9}],
+        "LogConfig": {"Type": "json-file", "Config": {"max-file": "3"}}, "Memory": 1000, "MemorySwap": 2000,
+    }});
+    assert_eq!(names(&container, json!({"ulimits": {"nproc": 9}, "mem_limit": "1000"})), [""; 0]);
+    assert_eq!(names(&container, json!({"ulimits": {"nproc": 9, "nofile": 9}, "mem_limit": "1000"})), ["ulimits"]);
+    let edits = compare(&container, json!({"mem_limit": "1000"})).into_iter().flat_map(|change| change.edits);
+    assert_eq!(Vec::from_iter(edits.map(|edit| edit.path.join("/"))), ["services/web/ulimits/nproc"]);
+}
+
+#[test]
+fn a_token_a_profile_and_a_neighbours_id_are_not_imported() {
+    for host in [
+        json!({"LogConfig": {"Type": "splunk", "Config": {"splunk-token": "a"}}}),
+        json!({"SecurityOpt": ["seccomp={}", "no-new-privileges"]}),
+        json!({"PidMode": "container:f55b0cfcf847"}),
+    ] {
+        let changes = compare(&json!({"HostConfig": host}), json!({}));
+        assert!(!changes.is_empty() && changes.iter().all(|change| change.edits.is_empty()), "{host}");
+    }
+}
+
+#[test]
+fn podman_is_compared_only_in_what_it_describes() {
+    let container = json!({
+        "Config": {"Healthcheck": {"Test": ["CMD-SHELL", "a b"], "Interval": 30_000_000_000_u64, "Retries": 3}},
+        "HostConfig": {
+            "Runtime": "oci", "PidsLimit": 2048, "Ulimits": [{"Name": "RLIMIT_NPROC", "Hard": 9, "Soft": 9}],
+            "Devices": [{"PathOnHost": "/dev/a", "PathInContainer": "/dev/a", "CgroupPermissions": ""}],
+        },
+    });
+    let service =
+        json!({"healthcheck": {"test": ["CMD-SHELL", "a b"]}, "devices": ["/dev/a:r"], "sysctls": {"a": "1"}});
+    assert_eq!(names(&container, service), [""; 0]);
 }
