@@ -1,12 +1,12 @@
 //! Compares the settings of an old container with those of the service that replaces it, and finds the edits that would
 //! keep them. Does no IO.
 
-use super::keys::{Additions, Import, KEYS, Key, Shape, is_remote_log};
-use super::spelling::{as_list, is_on_podman, is_set, text};
+use super::keys::{self, LOCAL_LOG_DRIVERS, Shape};
+use super::spelling::{NETWORK_KEYS, as_list, describe, is_on_podman, is_set, text};
 use crate::tasks::runtimes::compose::difference::{Difference, Kind};
 use longshore_archive::compose::{entries, items};
 use longshore_wire::adoption::Edit;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The engine's whole description of an old container. It holds secrets, and so lacks `Debug`.
@@ -42,37 +42,27 @@ type Values = BTreeMap<String, BTreeSet<String>>;
 
 impl Settings<'_> {
     pub(super) fn compare(&self) -> Vec<Change> {
-        let keys = KEYS.iter().filter(|key| !(key.is_docker_only && is_on_podman(&self.old.container)));
+        let old = describe(&self.old.container);
+        let defaults = [&self.old.image, self.image, &self.old.defaults].map(describe);
         let mut changes = Vec::new();
-        for key in keys {
-            for entry in self.changed_entries(key) {
-                let difference = match key.shape {
+        for (key, value) in &old {
+            for entry in self.changed_entries(key, value, defaults.each_ref().map(|it| &it[key])) {
+                let difference = match keys::shape(key) {
                     Shape::Set | Shape::Command | Shape::Map(Kind::Setting) => {
-                        Difference::new(Kind::Setting, key.name(), self.name)
+                        Difference::new(Kind::Setting, keys::name(key), self.name)
                     }
                     Shape::Map(kind) | Shape::List(kind, _) => Difference::new(kind, &entry, self.name),
                 };
-                let edits = match key.import {
-                    Import::Unless(is_lost) if is_lost(&self.old.container) => Vec::new(),
-                    Import::Value | Import::Unless(_) => vec![self.keep(key, &entry)],
-                    Import::Networks => self.network_edits.to_vec(),
-                    Import::Log => Vec::from_iter(self.keep_log()),
-                };
-                changes.push(Change { difference, edits });
+                changes.push(Change { difference, edits: self.keep(&old, key, &entry) });
             }
         }
         changes
     }
 
-    fn changed_entries(&self, key: &Key) -> Vec<String> {
-        let [old, old_image, new_image, engine] =
-            [&self.old.container, &self.old.image, self.image, &self.old.defaults].map(|it| split(key, &key.read(it)));
-        let new = split(key, &key.find(self.service));
-        let may_add = match key.additions {
-            Additions::Refused => false,
-            Additions::RefusedOnDocker => is_on_podman(&self.old.container),
-            Additions::Allowed => true,
-        };
+    /// `defaults` are the key's values in the old image, the new image and the engine.
+    fn changed_entries(&self, key: &str, old: &Value, defaults: [&Value; 3]) -> Vec<String> {
+        let [old, new] = [old, keys::find(self.service, key).1].map(|value| self.split(key, value));
+        let [old_image, new_image, engine] = defaults.map(|value| self.split(key, value));
         let has_changed = |entry: &&String| {
             let old_default = old_image.get(*entry).or(engine.get(*entry));
             // An image that the engine has forgotten has probably set what the new one sets.
@@ -82,7 +72,7 @@ impl Settings<'_> {
             let after = new.get(*entry).or(new_image.get(*entry)).or(engine.get(*entry));
             if !new.contains_key(*entry) && (!is_chosen || is_of_image) {
                 false
-            } else if may_add {
+            } else if keys::may_add(key, is_on_podman(&self.old.container)) {
                 is_chosen && !before.zip(after).is_some_and(|(before, after)| before.is_subset(after))
             } else {
                 before != after
@@ -91,71 +81,68 @@ impl Settings<'_> {
         BTreeSet::from_iter(old.keys().chain(new.keys())).into_iter().filter(has_changed).cloned().collect()
     }
 
-    /// Returns the edit that gives the service the old container's value of one setting.
-    fn keep(&self, key: &Key, entry: &str) -> Edit {
-        let (old, new) = (selected(key, &key.read(&self.old.container)), key.find(self.service));
-        let mut path = vec!["services", self.name];
-        path.extend(key.path_in(self.service).split('/'));
-        match key.shape {
-            Shape::Map(Kind::Setting) if !new[entry].is_null() => {
-                Edit::replace(&[&path[..], &[entry]].concat(), old[entry].clone())
+    /// Divides a key's value into its settings.
+    fn split(&self, key: &str, value: &Value) -> Values {
+        let named: Vec<(&str, &Value)> = match keys::shape(key) {
+            _ if !is_set(value) => Vec::new(),
+            Shape::Command => vec![("", value)],
+            Shape::Set => as_list(value).iter().filter(|item| is_set(item)).map(|item| ("", item)).collect(),
+            Shape::Map(_) => entries(value).map(|(entry, item)| (entry.as_str(), item)).collect(),
+            Shape::List(_, name) => items(value).iter().filter_map(|it| Some((name(it.as_str()?)?, it))).collect(),
+        };
+        let mut values = Values::new();
+        for (entry, item) in named {
+            if let Some(item) = self.normalize(key, item) {
+                values.entry(entry.to_owned()).or_default().insert(item);
             }
+        }
+        values
+    }
+
+    fn normalize(&self, key: &str, item: &Value) -> Option<String> {
+        if item.is_null() { None } else { keys::normalize(key, item, is_on_podman(&self.old.container)) }
+    }
+
+    /// Returns the edits that keep one setting of the `old` container, if there are any.
+    fn keep(&self, old: &Map<String, Value>, key: &str, entry: &str) -> Vec<Edit> {
+        match key {
+            _ if key == "network_mode" || NETWORK_KEYS.contains(&key) => self.network_edits.to_vec(),
+            // The options are those of one driver.
+            "logging/options" if LOCAL_LOG_DRIVERS.iter().any(|driver| old["logging/driver"] == *driver) => {
+                let logging = json!({"driver": old["logging/driver"], "options": old[key]});
+                vec![Edit::replace(&["services", self.name, "logging"], logging)]
+            }
+            // Those of a remote driver may hold a token.
+            "logging/driver" | "logging/options" => Vec::new(),
+            // The engine does not describe these as a Compose file would have to.
+            "links" => Vec::new(),
+            "security_opt" if items(&old[key]).iter().any(keys::is_seccomp_profile) => Vec::new(),
+            "ipc" | "pid" if text(&old[key]).starts_with("container:") => Vec::new(),
+            _ => vec![self.keep_value(key, entry, old[key].clone())],
+        }
+    }
+
+    fn keep_value(&self, key: &str, entry: &str, mut old: Value) -> Edit {
+        if let Some(items) = old.as_array_mut() {
+            items.retain(|item| self.normalize(key, item).is_some());
+        }
+        let (place, new) = keys::find(self.service, key);
+        let path = Vec::from_iter(["services", self.name].into_iter().chain(place.split('/')));
+        let of_entry = [&path[..], &[entry]].concat();
+        match keys::shape(key) {
+            Shape::Map(Kind::Setting) if !new[entry].is_null() => Edit::replace(&of_entry, old[entry].clone()),
             // A variable without a value is unset, whereas a reset one could still come from an `env_file`.
-            Shape::Map(_) => Edit::merge(&[&path[..], &[entry]].concat(), old[entry].clone()),
+            Shape::Map(_) => Edit::merge(&of_entry, old[entry].clone()),
             // If it is enough to add to the app's list, the site also gets what later versions add.
-            Shape::List(..) if items(&new).iter().all(|item| items(&old).contains(item)) => {
-                Edit::merge(&path, items(&old).iter().filter(|item| !items(&new).contains(item)).cloned().collect())
+            Shape::List(..) if items(new).iter().all(|item| items(&old).contains(item)) => {
+                Edit::merge(&path, items(&old).iter().filter(|item| !items(new).contains(item)).cloned().collect())
             }
-            Shape::List(..) => Edit::replace(&path, json!(items(&old))),
-            _ if old.is_null() => Edit::replace(&path, Value::Null),
+            Shape::List(..) => Edit::replace(&path, old),
+            _ if !is_set(&old) => Edit::replace(&path, Value::Null),
             Shape::Set if (old.is_array() || old.is_object()) && !new.is_null() => Edit::replace(&path, old),
             Shape::Set | Shape::Command => Edit::merge(&path, old),
         }
     }
-
-    fn keep_log(&self) -> Option<Edit> {
-        let log = &self.old.container["HostConfig"]["LogConfig"];
-        let logging = json!({"driver": log["Type"], "options": log["Config"]});
-        (!is_remote_log(&text(&log["Type"]))).then(|| Edit::replace(&["services", self.name, "logging"], logging))
-    }
-}
-
-/// Returns the part of a key's value that is compared, or null.
-fn selected(key: &Key, value: &Value) -> Value {
-    let is_selected = |item: &&Value| (key.select)(&text(item));
-    let value = match value {
-        Value::Array(items) => items.iter().filter(is_selected).cloned().collect(),
-        _ if is_selected(&value) => value.clone(),
-        _ => Value::Null,
-    };
-    if is_set(&value) { value } else { Value::Null }
-}
-
-/// Divides a key's value into its settings.
-fn split(key: &Key, value: &Value) -> Values {
-    let value = selected(key, value);
-    let mut values = Values::new();
-    let mut add = |entry: &str, item| values.entry(entry.to_owned()).or_default().insert((key.normalize)(item));
-    match key.shape {
-        _ if value.is_null() => {}
-        Shape::Command => drop(add("", &value)),
-        Shape::Set => {
-            for item in as_list(&value).iter().filter(|item| is_set(item)) {
-                add("", item);
-            }
-        }
-        Shape::Map(_) => {
-            for (entry, item) in entries(&value).filter(|(_, item)| !item.is_null()) {
-                add(entry, item);
-            }
-        }
-        Shape::List(_, name_of) => {
-            for (entry, item) in items(&value).iter().filter_map(|item| Some((name_of(item.as_str()?)?, item))) {
-                add(entry, item);
-            }
-        }
-    }
-    values
 }
 
 #[cfg(test)]

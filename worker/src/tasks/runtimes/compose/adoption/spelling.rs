@@ -1,16 +1,110 @@
-//! Gives the engine's description of a container, and a service of a model, one spelling: that of a Compose file with
-//! literal texts and the short syntax. Does no IO.
+//! Describes a container as a Compose service, and gives a service of a model the same spelling: literal texts, and the
+//! short syntax. An adoption compares every key of that description. Does no IO.
 
 use crate::tasks::runtimes::compose::container::SERVICE_LABEL;
 use crate::tasks::runtimes::compose::model::{Service, Text};
 use longshore_archive::compose::{entries, items};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 
+/// The keys whose value the engine describes as Compose spells it, each with its place in the description.
+const FIELDS: &[(&str, &str)] = &[
+    ("cap_add", "/HostConfig/CapAdd"),
+    ("command", "/Config/Cmd"),
+    ("dns", "/HostConfig/Dns"),
+    ("entrypoint", "/Config/Entrypoint"),
+    ("extra_hosts", "/HostConfig/ExtraHosts"),
+    ("group_add", "/HostConfig/GroupAdd"),
+    ("healthcheck/retries", "/Config/Healthcheck/Retries"),
+    ("healthcheck/test", "/Config/Healthcheck/Test"),
+    ("init", "/HostConfig/Init"),
+    ("mem_limit", "/HostConfig/Memory"),
+    ("network_mode", "/HostConfig/NetworkMode"),
+    ("privileged", "/HostConfig/Privileged"),
+    ("stop_signal", "/Config/StopSignal"),
+    ("sysctls", "/HostConfig/Sysctls"),
+    ("user", "/Config/User"),
+    ("working_dir", "/Config/WorkingDir"),
+];
+/// Podman lacks these, or fills them with defaults of its own.
+const DOCKER_FIELDS: &[(&str, &str)] = &[
+    ("annotations", "/HostConfig/Annotations"),
+    ("cap_drop", "/HostConfig/CapDrop"),
+    ("cgroup", "/HostConfig/CgroupnsMode"),
+    ("cgroup_parent", "/HostConfig/CgroupParent"),
+    ("cpu_period", "/HostConfig/CpuPeriod"),
+    ("cpu_quota", "/HostConfig/CpuQuota"),
+    ("cpu_rt_period", "/HostConfig/CpuRealtimePeriod"),
+    ("cpu_rt_runtime", "/HostConfig/CpuRealtimeRuntime"),
+    ("cpu_shares", "/HostConfig/CpuShares"),
+    ("cpuset", "/HostConfig/CpusetCpus"),
+    ("device_cgroup_rules", "/HostConfig/DeviceCgroupRules"),
+    ("dns_opt", "/HostConfig/DnsOptions"),
+    ("dns_search", "/HostConfig/DnsSearch"),
+    ("domainname", "/Config/Domainname"),
+    ("ipc", "/HostConfig/IpcMode"),
+    ("logging/driver", "/HostConfig/LogConfig/Type"),
+    ("logging/options", "/HostConfig/LogConfig/Config"),
+    ("mac_address", "/Config/MacAddress"),
+    ("mem_reservation", "/HostConfig/MemoryReservation"),
+    ("mem_swappiness", "/HostConfig/MemorySwappiness"),
+    ("oom_kill_disable", "/HostConfig/OomKillDisable"),
+    ("oom_score_adj", "/HostConfig/OomScoreAdj"),
+    ("pid", "/HostConfig/PidMode"),
+    ("pids_limit", "/HostConfig/PidsLimit"),
+    ("read_only", "/HostConfig/ReadonlyRootfs"),
+    ("runtime", "/HostConfig/Runtime"),
+    ("security_opt", "/HostConfig/SecurityOpt"),
+    ("shm_size", "/HostConfig/ShmSize"),
+    ("stdin_open", "/Config/OpenStdin"),
+    ("storage_opt", "/HostConfig/StorageOpt"),
+    ("tty", "/Config/Tty"),
+    ("userns_mode", "/HostConfig/UsernsMode"),
+    ("uts", "/HostConfig/UTSMode"),
+];
+/// The keys that a service has on each of its networks. A description lists their values on all networks.
+pub(super) const NETWORK_KEYS: [&str; 4] = ["aliases", "ipv4_address", "ipv6_address", "link_local_ips"];
 /// Docker and Longshore set the labels with these prefixes.
 const OWN_LABELS: [&str; 3] = ["com.docker.", "desktop.docker.io/", "longshore."];
 /// Podman gives this as the runtime of every container, whereas Docker names a program such as `runc`.
 const PODMAN_RUNTIME: &str = "oci";
+
+/// Returns the value of each key that the engine describes, by its path in a service. It also takes an image.
+pub(super) fn describe(container: &Value) -> Map<String, Value> {
+    let (config, host) = (&container["Config"], &container["HostConfig"]);
+    let field = |(key, place): &(&'static str, &str)| (*key, container.pointer(place).cloned().unwrap_or_default());
+    let mut keys = Vec::from_iter(FIELDS.iter().map(field));
+    keys.extend(NETWORK_KEYS.map(|key| (key, gather(attachments(container).map(|(_, it)| it), key))));
+    keys.extend([
+        ("devices", items(&host["Devices"]).iter().map(device_of_container).collect()),
+        ("environment", items(&config["Env"]).iter().filter_map(|entry| entry.as_str()?.split_once('=')).collect()),
+        ("gpus", items(&host["DeviceRequests"]).iter().map(gpu_request).collect()),
+        ("healthcheck/interval", duration(&config["Healthcheck"]["Interval"])),
+        ("healthcheck/start_interval", duration(&config["Healthcheck"]["StartInterval"])),
+        ("healthcheck/start_period", duration(&config["Healthcheck"]["StartPeriod"])),
+        ("healthcheck/timeout", duration(&config["Healthcheck"]["Timeout"])),
+        ("hostname", hostname(container)),
+        ("labels", chosen_labels(&config["Labels"])),
+        ("ports", ports(&host["PortBindings"])),
+        ("restart", restart_policy(&text(&host["RestartPolicy"]["Name"]), &host["RestartPolicy"]["MaximumRetryCount"])),
+    ]);
+    if !is_on_podman(container) {
+        let default_swap = host["Memory"].as_i64().unwrap_or_default().saturating_mul(2);
+        let ulimit = |it: &Value| (text(&it["Name"]), json!({"soft": it["Soft"], "hard": it["Hard"]}));
+        let tmpfs = entries(&host["Tmpfs"]).map(|(path, options)| format!("{path}:{}", text(options)));
+        keys.extend(DOCKER_FIELDS.iter().map(field));
+        keys.extend([
+            ("blkio_config", blkio(host)),
+            ("cpus", json!(host["NanoCpus"].as_f64().map(|nanos| (nanos / 1e6).round() / 1e3))),
+            ("links", link_aliases(container)),
+            ("memswap_limit", json!(host["MemorySwap"].as_i64().filter(|limit| *limit != default_swap))),
+            ("stop_grace_period", json!(config["StopTimeout"].as_u64().map(|secs| format!("{secs}s")))),
+            ("tmpfs", tmpfs.map(|mount| mount.trim_end_matches(':').to_owned()).collect()),
+            ("ulimits", items(&host["Ulimits"]).iter().map(ulimit).collect()),
+        ]);
+    }
+    keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+}
 
 /// Respells a service of a model.
 pub(super) fn service(service: &Service) -> Value {
@@ -33,9 +127,11 @@ pub(super) fn service(service: &Service) -> Value {
     }
     let links = items(&service["links"]).iter().chain(items(&service["external_links"]));
     service["links"] = links.filter_map(|link| link.as_str()?.rsplit(':').next()).collect();
-    let of_networks = gather(networks_of(&service), "mac_address");
-    if is_set(&of_networks) {
-        service["mac_address"] = of_networks;
+    for key in NETWORK_KEYS.into_iter().chain(["mac_address"]) {
+        let values = gather(entries(&service["networks"]).map(|(_, attachment)| attachment.clone()), key);
+        if is_set(&values) {
+            service[key] = values;
+        }
     }
     service
 }
@@ -62,13 +158,8 @@ fn device_of_service(device: &Value) -> Option<String> {
     Some(short_device(paths.first()?, paths.last()?, others.last().unwrap_or(&"")))
 }
 
-/// Iterates over a service's entries under `networks`.
-pub(super) fn networks_of(service: &Value) -> impl Iterator<Item = Value> {
-    entries(&service["networks"]).map(|(_, attachment)| attachment.clone())
-}
-
 /// Lists the values that the entries under `networks` have for one key.
-pub(super) fn gather(attachments: impl Iterator<Item = Value>, key: &str) -> Value {
+fn gather(attachments: impl Iterator<Item = Value>, key: &str) -> Value {
     attachments.flat_map(|attachment| as_list(&attachment[key]).to_vec()).collect()
 }
 
@@ -76,22 +167,13 @@ pub(super) fn is_on_podman(container: &Value) -> bool {
     container["HostConfig"]["Runtime"] == PODMAN_RUNTIME
 }
 
-pub(super) fn environment(container: &Value) -> Value {
-    items(&container["Config"]["Env"]).iter().filter_map(|entry| entry.as_str()?.split_once('=')).collect()
-}
-
-pub(super) fn labels(container: &Value) -> Value {
-    chosen_labels(&container["Config"]["Labels"])
-}
-
 fn chosen_labels(labels: &Value) -> Value {
     let chosen = entries(labels).filter(|(name, _)| !OWN_LABELS.iter().any(|prefix| name.starts_with(prefix)));
     chosen.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-pub(super) fn ports(container: &Value) -> Value {
-    let bindings = entries(&container["HostConfig"]["PortBindings"]);
-    let bindings = bindings.flat_map(|(target, bindings)| items(bindings).iter().map(move |it| (target, it)));
+fn ports(by_target: &Value) -> Value {
+    let bindings = entries(by_target).flat_map(|(target, bindings)| items(bindings).iter().map(move |it| (target, it)));
     bindings.map(|(target, it)| short_port(&text(&it["HostIp"]), &text(&it["HostPort"]), target)).collect()
 }
 
@@ -105,12 +187,8 @@ fn short_port(address: &str, published: &str, target: &str) -> String {
     }
 }
 
-pub(super) fn devices(container: &Value) -> Value {
-    let devices = items(&container["HostConfig"]["Devices"]).iter();
-    let short = |it: &Value| {
-        short_device(&text(&it["PathOnHost"]), &text(&it["PathInContainer"]), &text(&it["CgroupPermissions"]))
-    };
-    devices.map(short).collect()
+fn device_of_container(device: &Value) -> String {
+    short_device(&text(&device["PathOnHost"]), &text(&device["PathInContainer"]), &text(&device["CgroupPermissions"]))
 }
 
 fn short_device(source: &str, target: &str, permissions: &str) -> String {
@@ -120,28 +198,16 @@ fn short_device(source: &str, target: &str, permissions: &str) -> String {
     }
 }
 
-pub(super) fn gpus(container: &Value) -> Value {
-    let describe = |request: &Value| {
-        let mut item = json!({"capabilities": request["Capabilities"][0]});
-        match items(&request["DeviceIDs"]) {
-            [] => item["count"] = request["Count"].clone(),
-            ids => item["device_ids"] = json!(ids),
-        }
-        if is_set(&request["Driver"]) {
-            item["driver"] = request["Driver"].clone();
-        }
-        item
-    };
-    items(&container["HostConfig"]["DeviceRequests"]).iter().map(describe).collect()
-}
-
-pub(super) fn grace_period(container: &Value) -> Value {
-    json!(container["Config"]["StopTimeout"].as_u64().map(|secs| format!("{secs}s")))
-}
-
-pub(super) fn restart(container: &Value) -> Value {
-    let policy = &container["HostConfig"]["RestartPolicy"];
-    restart_policy(&text(&policy["Name"]), &policy["MaximumRetryCount"])
+fn gpu_request(request: &Value) -> Value {
+    let mut item = json!({"capabilities": request["Capabilities"][0]});
+    match items(&request["DeviceIDs"]) {
+        [] => item["count"] = request["Count"].clone(),
+        ids => item["device_ids"] = json!(ids),
+    }
+    if is_set(&request["Driver"]) {
+        item["driver"] = request["Driver"].clone();
+    }
+    item
 }
 
 fn restart_policy(name: &str, max_attempts: &Value) -> Value {
@@ -152,7 +218,7 @@ fn restart_policy(name: &str, max_attempts: &Value) -> Value {
     }
 }
 
-pub(super) fn duration(nanos: &Value) -> Value {
+fn duration(nanos: &Value) -> Value {
     match nanos.as_u64().unwrap_or_default() / 1_000_000 {
         0 => Value::Null,
         millis if millis % 1000 == 0 => json!(format!("{}s", millis / 1000)),
@@ -160,20 +226,7 @@ pub(super) fn duration(nanos: &Value) -> Value {
     }
 }
 
-pub(super) fn cpus(container: &Value) -> Value {
-    let nanos = container["HostConfig"]["NanoCpus"].as_f64();
-    json!(nanos.map(|nanos| (nanos / 1e6).round() / 1e3))
-}
-
-/// The engine's default is twice the memory limit.
-pub(super) fn swap_limit(container: &Value) -> Value {
-    let host = &container["HostConfig"];
-    let default = host["Memory"].as_i64().unwrap_or_default().saturating_mul(2);
-    json!(host["MemorySwap"].as_i64().filter(|limit| *limit != default))
-}
-
-pub(super) fn blkio(container: &Value) -> Value {
-    let host = &container["HostConfig"];
+fn blkio(host: &Value) -> Value {
     let lowercase =
         |device: &Value| Value::from_iter(entries(device).map(|(key, it)| (key.to_lowercase(), it.clone())));
     let per_device = |name: &str| Value::from_iter(items(&host[name]).iter().map(lowercase));
@@ -188,18 +241,8 @@ pub(super) fn blkio(container: &Value) -> Value {
     keys.into_iter().filter(|(_, value)| is_set(value)).collect()
 }
 
-pub(super) fn ulimits(container: &Value) -> Value {
-    let limits = items(&container["HostConfig"]["Ulimits"]).iter();
-    limits.map(|it| (text(&it["Name"]), json!({"soft": it["Soft"], "hard": it["Hard"]}))).collect()
-}
-
-pub(super) fn tmpfs(container: &Value) -> Value {
-    let mounts = entries(&container["HostConfig"]["Tmpfs"]).map(|(path, options)| format!("{path}:{}", text(options)));
-    mounts.map(|mount| mount.trim_end_matches(':').to_owned()).collect()
-}
-
 /// A container in another's network, or in the machine's, gets its name from there.
-pub(super) fn hostname(container: &Value) -> Value {
+fn hostname(container: &Value) -> Value {
     let name = &container["Config"]["Hostname"];
     let is_own = attachments(container).next().is_some() && container["HostConfig"]["UTSMode"] != "host";
     if is_own && is_chosen(container, name) { name.clone() } else { Value::Null }
@@ -221,7 +264,7 @@ pub(super) fn attachments(container: &Value) -> impl Iterator<Item = (&String, V
 }
 
 /// Returns the names under which a container finds those that it is linked to. Compose adds numbered ones of its own.
-pub(super) fn link_aliases(container: &Value) -> Value {
+fn link_aliases(container: &Value) -> Value {
     let is_numbered = |alias: &str| alias.rsplit_once(['-', '_']).is_some_and(|(_, end)| end.parse::<u32>().is_ok());
     let links = entries(&container["NetworkSettings"]["Networks"]).flat_map(|(_, endpoint)| items(&endpoint["Links"]));
     links.filter_map(|link| link.as_str()?.rsplit(':').next()).filter(|alias| !is_numbered(alias)).collect()

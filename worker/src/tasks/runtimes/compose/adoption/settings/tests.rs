@@ -67,8 +67,8 @@ fn podmans_defaults_are_not_the_projects_settings() {
 
 #[test]
 fn the_command_takes_every_key_that_a_worker_imports() {
-    for key in KEYS.iter().filter(|key| !matches!(key.import, Import::Networks) && key.path != "links") {
-        assert!(longshore_wire::adoption::is_importable_key(key.name()), "{}", key.path);
+    for key in describe(&json!({})).keys().filter(|key| *key != "links" && !NETWORK_KEYS.contains(&key.as_str())) {
+        assert!(longshore_wire::adoption::is_importable_key(keys::name(key)), "{key}");
     }
 }
 
