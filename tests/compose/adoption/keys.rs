@@ -85,7 +85,7 @@ fn every_key_of_a_container_is_refused_by_name_and_then_imported() {
     for name in ["plain:init", "plain:ulimits", "other:ulimits", "other:uts", "sidecar:network_mode", "sidecar:pid"] {
         assert!(refused.contains(name), "{name}: {refused}");
     }
-    assert!(!refused.contains("same:") && !refused.contains("of 'same'"), "{refused}");
+    assert!(!refused.contains("same:") && !refused.contains("sidecar:domainname"), "{refused}");
     assert_applied(fleet.import(&[]), true, &["left for adopt_accept: /scratch\n"]);
     fleet.engine.shell("echo \"adopt_accept = ['/scratch']\" >> stack/app.toml");
     assert_applied(fleet.apply(&[], &[]), true, &["has adopted project 'stack'"]);

@@ -94,15 +94,26 @@ pub(super) fn is_seccomp_profile(option: &Value) -> bool {
     option.as_str().is_some_and(|option| option.starts_with("seccomp") && !option.ends_with("unconfined"))
 }
 
-/// Returns where a service has a key, and its value there. Compose refuses a limit that has two different values.
-pub(super) fn find<'a>(service: &'a Value, key: &'a str) -> (&'a str, &'a Value) {
-    let at = |path: &'a str| (path, path.split('/').fold(service, |value, name| &value[name]));
-    let in_deploy = at(match key {
-        "cpus" => "deploy/resources/limits/cpus",
-        "mem_limit" => "deploy/resources/limits/memory",
-        "mem_reservation" => "deploy/resources/reservations/memory",
-        "pids_limit" => "deploy/resources/limits/pids",
-        _ => key,
-    });
-    if in_deploy.1.is_null() { at(key) } else { in_deploy }
+/// Returns the value of a key in a service, or null.
+pub(super) fn find<'a>(service: &'a Value, key: &str) -> &'a Value {
+    let at = |place: &str| place.split('/').fold(service, |value, name| &value[name]);
+    places(service, key).into_iter().map(at).find(|value| !value.is_null()).unwrap_or(&Value::Null)
+}
+
+/// Returns the paths at which a service has a key, or would. If it has any limit in `deploy`, Compose requires all there.
+pub(super) fn places<'a>(service: &Value, key: &'a str) -> Vec<&'a str> {
+    let (section, in_deploy) = match key {
+        "cpus" => ("limits", "deploy/resources/limits/cpus"),
+        "mem_limit" => ("limits", "deploy/resources/limits/memory"),
+        "mem_reservation" => ("reservations", "deploy/resources/reservations/memory"),
+        "pids_limit" => ("limits", "deploy/resources/limits/pids"),
+        _ => return vec![key],
+    };
+    if service["deploy"]["resources"][section].is_null() {
+        vec![key]
+    } else if service[key].is_null() {
+        vec![in_deploy]
+    } else {
+        vec![in_deploy, key]
+    }
 }

@@ -61,7 +61,7 @@ impl Settings<'_> {
 
     /// `defaults` are the key's values in the old image, the new image and the engine.
     fn changed_entries(&self, key: &str, old: &Value, defaults: [&Value; 3]) -> Vec<String> {
-        let [old, new] = [old, keys::find(self.service, key).1].map(|value| self.split(key, value));
+        let [old, new] = [old, keys::find(self.service, key)].map(|value| self.split(key, value));
         let [old_image, new_image, engine] = defaults.map(|value| self.split(key, value));
         let has_changed = |entry: &&String| {
             let old_default = old_image.get(*entry).or(engine.get(*entry));
@@ -118,15 +118,18 @@ impl Settings<'_> {
             "links" => Vec::new(),
             "security_opt" if items(&old[key]).iter().any(keys::is_seccomp_profile) => Vec::new(),
             "ipc" | "pid" if text(&old[key]).starts_with("container:") => Vec::new(),
-            _ => vec![self.keep_value(key, entry, old[key].clone())],
+            _ => {
+                let places = keys::places(self.service, key).into_iter();
+                places.map(|place| self.keep_value(key, (place, entry), old[key].clone())).collect()
+            }
         }
     }
 
-    fn keep_value(&self, key: &str, entry: &str, mut old: Value) -> Edit {
+    fn keep_value(&self, key: &str, (place, entry): (&str, &str), mut old: Value) -> Edit {
         if let Some(items) = old.as_array_mut() {
             items.retain(|item| self.normalize(key, item).is_some());
         }
-        let (place, new) = keys::find(self.service, key);
+        let new = keys::find(self.service, key);
         let path = Vec::from_iter(["services", self.name].into_iter().chain(place.split('/')));
         let of_entry = [&path[..], &[entry]].concat();
         match keys::shape(key) {

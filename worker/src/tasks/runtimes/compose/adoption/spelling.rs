@@ -18,7 +18,6 @@ const FIELDS: &[(&str, &str)] = &[
     ("healthcheck/retries", "/Config/Healthcheck/Retries"),
     ("healthcheck/test", "/Config/Healthcheck/Test"),
     ("init", "/HostConfig/Init"),
-    ("mem_limit", "/HostConfig/Memory"),
     ("network_mode", "/HostConfig/NetworkMode"),
     ("privileged", "/HostConfig/Privileged"),
     ("stop_signal", "/Config/StopSignal"),
@@ -41,12 +40,10 @@ const DOCKER_FIELDS: &[(&str, &str)] = &[
     ("device_cgroup_rules", "/HostConfig/DeviceCgroupRules"),
     ("dns_opt", "/HostConfig/DnsOptions"),
     ("dns_search", "/HostConfig/DnsSearch"),
-    ("domainname", "/Config/Domainname"),
     ("ipc", "/HostConfig/IpcMode"),
     ("logging/driver", "/HostConfig/LogConfig/Type"),
     ("logging/options", "/HostConfig/LogConfig/Config"),
     ("mac_address", "/Config/MacAddress"),
-    ("mem_reservation", "/HostConfig/MemoryReservation"),
     ("mem_swappiness", "/HostConfig/MemorySwappiness"),
     ("oom_kill_disable", "/HostConfig/OomKillDisable"),
     ("oom_score_adj", "/HostConfig/OomScoreAdj"),
@@ -83,8 +80,9 @@ pub(super) fn describe(container: &Value) -> Map<String, Value> {
         ("healthcheck/start_interval", duration(&config["Healthcheck"]["StartInterval"])),
         ("healthcheck/start_period", duration(&config["Healthcheck"]["StartPeriod"])),
         ("healthcheck/timeout", duration(&config["Healthcheck"]["Timeout"])),
-        ("hostname", hostname(container)),
+        ("hostname", own_name(container, &config["Hostname"])),
         ("labels", chosen_labels(&config["Labels"])),
+        ("mem_limit", size(&host["Memory"])),
         ("ports", ports(&host["PortBindings"])),
         ("restart", restart_policy(&text(&host["RestartPolicy"]["Name"]), &host["RestartPolicy"]["MaximumRetryCount"])),
     ]);
@@ -96,7 +94,9 @@ pub(super) fn describe(container: &Value) -> Map<String, Value> {
         keys.extend([
             ("blkio_config", blkio(host)),
             ("cpus", json!(host["NanoCpus"].as_f64().map(|nanos| (nanos / 1e6).round() / 1e3))),
+            ("domainname", own_name(container, &config["Domainname"])),
             ("links", link_aliases(container)),
+            ("mem_reservation", size(&host["MemoryReservation"])),
             ("memswap_limit", json!(host["MemorySwap"].as_i64().filter(|limit| *limit != default_swap))),
             ("stop_grace_period", json!(config["StopTimeout"].as_u64().map(|secs| format!("{secs}s")))),
             ("tmpfs", tmpfs.map(|mount| mount.trim_end_matches(':').to_owned()).collect()),
@@ -218,6 +218,11 @@ fn restart_policy(name: &str, max_attempts: &Value) -> Value {
     }
 }
 
+/// In `deploy`, Compose takes a size only as a text.
+fn size(bytes: &Value) -> Value {
+    json!(is_set(bytes).then(|| text(bytes)))
+}
+
 fn duration(nanos: &Value) -> Value {
     match nanos.as_u64().unwrap_or_default() / 1_000_000 {
         0 => Value::Null,
@@ -241,9 +246,8 @@ fn blkio(host: &Value) -> Value {
     keys.into_iter().filter(|(_, value)| is_set(value)).collect()
 }
 
-/// A container in another's network, or in the machine's, gets its name from there.
-fn hostname(container: &Value) -> Value {
-    let name = &container["Config"]["Hostname"];
+/// A container in another's network, or in the machine's, gets its host and domain name from there.
+fn own_name(container: &Value, name: &Value) -> Value {
     let is_own = attachments(container).next().is_some() && container["HostConfig"]["UTSMode"] != "host";
     if is_own && is_chosen(container, name) { name.clone() } else { Value::Null }
 }

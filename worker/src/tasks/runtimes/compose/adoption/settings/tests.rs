@@ -106,7 +106,11 @@ fn examples() -> Vec<(&'static str, Value, Value)> {
         same("cpu_shares", "CpuShares", json!(512)),
         same("cpuset", "CpusetCpus", json!("0")),
         same("dns_opt", "DnsOptions", json!(["ndots:2"])),
-        config("domainname", "Domainname", json!("shop.example")),
+        (
+            "domainname",
+            json!({"Config": {"Domainname": "a"}, "NetworkSettings": {"Networks": {"a": {}}}}),
+            json!({"domainname": "a"}),
+        ),
         (
             "healthcheck",
             json!({"Config": {"Healthcheck": {"Interval": 1_500_000_000}}}),
@@ -211,4 +215,17 @@ fn podman_is_compared_only_in_what_it_describes() {
     let service =
         json!({"healthcheck": {"test": ["CMD-SHELL", "a b"]}, "devices": ["/dev/a:r"], "sysctls": {"a": "1"}});
     assert_eq!(names(&container, service), [""; 0]);
+}
+
+#[test]
+fn a_limit_is_imported_wherever_compose_requires_it() {
+    let paths = |service: Value| {
+        let edits = compare(&json!({"HostConfig": {"Memory": 9}}), service).into_iter().flat_map(|it| it.edits);
+        Vec::from_iter(edits.filter(|edit| edit.value == "9").map(|edit| edit.path[2..].join("/")))
+    };
+    let deploy = |limits: Value| json!({"resources": {"limits": limits}});
+    assert_eq!(paths(json!({})), ["mem_limit"]);
+    assert_eq!(paths(json!({"deploy": deploy(json!({"pids": 1}))})), ["deploy/resources/limits/memory"]);
+    let both = json!({"mem_limit": "8", "deploy": deploy(json!({"memory": "8"}))});
+    assert_eq!(paths(both), ["deploy/resources/limits/memory", "mem_limit"]);
 }
