@@ -17,6 +17,16 @@ pub const MAX_IMPORT_BYTES: usize = 1 << 20;
 /// The entry that stands for `adopt_accept = true`.
 pub const ACCEPT_ALL: &str = "*";
 
+/// The keys of a service whose texts may be secrets in an [`Edit`].
+pub const TEXT_KEYS: [&str; 6] = ["annotations", "command", "entrypoint", "environment", "healthcheck", "labels"];
+/// The other keys of a service that an [`Edit`] may set.
+const OTHER_KEYS: &str = "blkio_config cap_add cap_drop cgroup cgroup_parent container_name cpu_period cpu_quota \
+    cpu_rt_period cpu_rt_runtime cpu_shares cpus cpuset depends_on deploy device_cgroup_rules devices dns dns_opt \
+    dns_search domainname extra_hosts gpus group_add hostname image init ipc logging mac_address mem_limit \
+    mem_reservation mem_swappiness memswap_limit network_mode networks oom_kill_disable oom_score_adj pid pids_limit \
+    ports privileged profiles read_only restart runtime scale security_opt shm_size stdin_open stop_grace_period \
+    stop_signal storage_opt sysctls tmpfs tty ulimits user userns_mode uts volumes working_dir";
+
 /// An adoption is a switch from the specification "hand-run".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -69,6 +79,18 @@ pub struct Edit {
     pub replaces: bool,
 }
 
+impl Edit {
+    /// Returns an edit whose value Compose merges with the app's.
+    pub fn merge(path: &[&str], value: Value) -> Self {
+        Self { path: path.iter().map(|key| (*key).to_owned()).collect(), value, replaces: false }
+    }
+
+    /// Returns an edit whose value takes the place of the app's. Null removes the key.
+    pub fn replace(path: &[&str], value: Value) -> Self {
+        Self { replaces: true, ..Self::merge(path, value) }
+    }
+}
+
 /// A file that an old container has mounted, and that differs from the app's.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountedFile {
@@ -84,6 +106,11 @@ pub struct MountedFile {
     pub executable: bool,
     /// Set if only its owner may read it.
     pub private: Option<FilePermissions>,
+}
+
+/// Whether an [`Edit`] may set this key of a service. None of these makes Compose read another file.
+pub fn is_importable_key(key: &str) -> bool {
+    TEXT_KEYS.contains(&key) || OTHER_KEYS.split(' ').any(|known| known == key)
 }
 
 /// Checks a name by Compose's rule.
