@@ -141,7 +141,11 @@ impl ScheduledJob {
         if self.timetable.is_none() {
             self.next = None;
         }
-        let table = match self.timetable.take().map_or_else(|| CronSchedule::new(schedule, zone), Ok) {
+        let table = match self
+            .timetable
+            .take()
+            .map_or_else(|| CronSchedule::new(schedule, zone).map_err(|error| error.to_string()), Ok)
+        {
             Ok(table) => table,
             Err(reason) => return process.history.finish(TaskState::Failed, Some(reason)),
         };
