@@ -53,4 +53,8 @@ fn bad_commit_is_rolled_out_once_and_is_a_problem_until_it_is_fixed() {
     wait_version(&machine, "till", 3);
     machine.retry("sh -c '! longshore status | grep follow:'");
     assert_eq!(machine.retry("longshore events --kind rollout.failed -o json | wc -l"), "1");
+
+    // A short outage of the git server is no failure.
+    machine.retry("mv fleet/.git fleet.git");
+    machine.retry("longshore flow run follow --wait");
 }
