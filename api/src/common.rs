@@ -65,9 +65,23 @@ responses! {
         /// `blocked`. Present with `problems=true`.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub affected: BTreeMap<String, crate::status::Affected>,
+        /// The app versions that the tasks run, for each value that has any. Present in a summary of nodes with
+        /// `versions=true`.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub versions: BTreeMap<String, Vec<RunningVersion>>,
         /// The number of values omitted because of `limit`.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub omitted: u64,
+    }
+
+    /// A version of an app that some task runs.
+    pub struct RunningVersion {
+        /// The app's name.
+        pub app: String,
+        /// The version's number.
+        pub version: u32,
+        /// Its commit and note, if it has any.
+        pub source: Option<crate::apps::VersionSource>,
     }
 }
 

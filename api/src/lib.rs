@@ -56,7 +56,7 @@ mod error;
 
 pub use bytes::Bytes;
 pub use client::{Call, Client, ConnectError, ConnectErrorKind, Event, RequestId, Response};
-pub use common::{Consistency, Empty, ReadQuery, Summary, header};
+pub use common::{Consistency, Empty, ReadQuery, RunningVersion, Summary, header};
 pub use error::{Code, Error, ErrorKind, Outcome, Problem, ProblemReason};
 pub use route::{Access, Events, Json, Lines, Raw, Route, Upload};
 

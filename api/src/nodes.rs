@@ -80,6 +80,9 @@ requests! {
         /// Whether to also count those that have a problem.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub problems: bool,
+        /// Whether to also list the app versions that each group's tasks run.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub versions: bool,
         /// The maximum number of groups. Those with the most failed or unreachable items are kept first, then the
         /// largest.
         pub limit: Option<u32>,

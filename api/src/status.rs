@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 routes! {
     /// Lists the current problems, and counts nodes and tasks. Works without a quorum.
     SHOW: GET "/v1/problems", Read, (StatusQuery, ()) -> Json<Status>, site();
-    /// Dismisses the past incidents of one kind that the caller can list.
+    /// Dismisses the past incidents, or the missing tasks, of one kind that the caller can list.
     ///
     /// Fails with `conflict` if only present faults match, and with `not_found` if no problem has the given name.
     ACK: POST "/v1/problems/ack", Operate, ((), Json<Acknowledge>) -> Json<Acknowledged>, site();
@@ -27,7 +27,7 @@ requests! {
     pub struct Acknowledge {
         /// The kind of problem.
         pub kind: ProblemKind,
-        /// Only the problems with this name.
+        /// Only the problems with this name. For `task_missing`, it may also be that of a worker.
         pub name: Option<String>,
     }
 }
@@ -124,6 +124,9 @@ responses! {
         pub severity: Severity,
         /// The number of affected tasks or workers for each kind of problem.
         pub problems: BTreeMap<String, u64>,
+        /// The Compose services that are down, as `INSTANCE/SERVICE`; at most 10.
+        #[serde(default)]
+        pub services: Vec<String>,
         /// The number of the group's workers in each state.
         pub workers: BTreeMap<String, u64>,
     }
@@ -282,5 +285,11 @@ enums! {
         CertificateRejected,
         /// The original of an adopted Compose project runs again, on outdated data.
         ProjectDuplicated,
+        /// A site has lost its task, for example to a label, a drain, a replacement or a restore.
+        TaskMissing,
+        /// The feature level is pinned by `cluster level --hold`.
+        LevelHeld,
+        /// A worker runs an older release than all control nodes.
+        WorkerOutdated,
     }
 }

@@ -21,6 +21,7 @@ requests! {
         /// The `http` or `https` URL to post events to.
         pub url: String,
         /// The event kinds to send, such as `node.lost`, or their prefixes, such as `node`; all by default.
+        /// With the single kind `heartbeat`, the webhook gets heartbeats instead of events.
         #[serde(default)]
         pub kinds: Vec<String>,
     }

@@ -1,5 +1,9 @@
 //! Reports this node's unreplicated faults, and collects those of the other control nodes. Sends nothing to workers.
 
+mod quorum;
+
+pub(crate) use quorum::QuorumWatch;
+
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::peers::Peers;
@@ -41,6 +45,7 @@ pub(crate) struct DiagnosticsCollector {
     pub(crate) tls: Option<ServerTls>,
     pub(crate) dashboard_url: Option<String>,
     pub(crate) upgrades: Upgrades,
+    pub(crate) quorum: QuorumWatch,
 }
 
 /// The nodes that this node has told to try a new binary, each with the time at which it is overdue. Cheap to clone.
@@ -81,6 +86,7 @@ impl DiagnosticsCollector {
             missing_keys: self.secret_keys.missing_ids(),
             disk_fault: self.group.disk_fault(),
             upgrading: self.upgrades.in_progress(),
+            quorum_gap_ms: self.quorum.gap_ms(),
             ..Diagnostics::default()
         };
         self.proxies.add_machine_faults(&mut report);

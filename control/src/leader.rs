@@ -11,7 +11,7 @@
 //! retention  state + clock ─────────────────────▶ Expire
 //! level      state + group ─────────────────────▶ SetLevel
 //! problems   state + diagnostics + clock ───────▶ Problem
-//! webhooks   events ────────────────────────────▶ HTTP POST, Webhook
+//! webhooks   events + scans ────────────────────▶ HTTP POST, Webhook
 //! ```
 //!
 //! Every loop repeatedly compares the actual state with the desired state, and never depends on a single event. Pure
@@ -41,6 +41,7 @@ use longshore_transport::DialOptions;
 use longshore_wire::Failure;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 /// Interval between reconciliation passes. It bounds the delay in noticing a failure.
@@ -87,8 +88,9 @@ impl LeaderContext {
         lifecycle.spawn("ephemeral workers loop", ephemeral::run(self.clone()));
         lifecycle.spawn("topic retention loop", retention::run(self.clone()));
         lifecycle.spawn("feature level loop", level::run(self.clone()));
-        lifecycle.spawn("problem loop", problems::run(self.clone(), problems));
-        lifecycle.spawn("webhook loop", webhooks::run(self.clone(), dial, keys.clone()));
+        let (announced, scans) = watch::channel(());
+        lifecycle.spawn("problem loop", problems::run(self.clone(), problems, announced));
+        lifecycle.spawn("webhook loop", webhooks::run(self.clone(), dial, keys.clone(), scans));
         lifecycle.spawn("webhook sealing loop", webhooks::seal::run(self.clone(), keys.clone()));
     }
 

@@ -5,6 +5,7 @@ mod backups;
 mod configure;
 mod data;
 mod gate;
+mod lost_sites;
 mod min_ready;
 mod outcomes;
 mod preparation;

@@ -85,6 +85,12 @@ responses! {
         /// to an update has those from before it.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub failed_jobs: Vec<String>,
+        /// Only in the response to an update: the instances whose task on this worker ends because of its new labels.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub ended_instances: Vec<String>,
+        /// With `ended_instances`: the arguments of `longshore node label` that undo the update.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub undo_labels: Vec<String>,
         /// The instances whose data this machine lacks since it replaced another one. The response to an update has
         /// those from before it.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -18,12 +18,12 @@ pub struct Status {
 /// The subcommands of `longshore status`.
 #[derive(Debug, clap::Subcommand)]
 pub enum StatusCommand {
-    /// Dismiss past incidents, such as lost records; exits with 4 for a fault that is still present
+    /// Dismiss past incidents, such as lost records, or accept that a site has no task; exits with 4 for a fault that is still present
     Ack {
         /// The kind of problem, as the advice of `longshore status` names it
         #[arg(value_parser = parse_kind)]
         kind: ProblemKind,
-        /// Only those of this instance, topic, webhook or queue entry
+        /// Only those of this instance, topic, webhook or queue entry, or the missing tasks of this worker
         name: Option<String>,
     },
 }

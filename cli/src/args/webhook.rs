@@ -12,7 +12,7 @@ pub enum Webhook {
         name: String,
         /// An http:// or https:// URL, or - to read a sensitive URL from standard input
         url: String,
-        /// Post only events of this kind, such as node.lost, or node for all node events; can be repeated [default:
+        /// Post only events of this kind, such as node.lost, or node for all node events; can be repeated. With heartbeat, post a sign of life at least once a minute instead [default:
         /// all]
         #[arg(long = "kind", value_name = "KIND", value_delimiter = ',')]
         kinds: Vec<String>,

@@ -1,11 +1,14 @@
 //! Scans for problems, and commits the announcements that are due.
 
-use super::LeaderContext;
+use super::{LeaderContext, Tenure};
 use crate::problems::{MAX_SCAN_AGE, Problems};
 use longshore_problems::Monitor;
 use longshore_spawn::spawn_blocking;
+use longshore_state::Command;
+use longshore_wire::Failure;
 use longshore_wire::level::PROBLEMS;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The pause after a scan is this multiple of its cost, so that a large fleet takes about 2 % of a core.
@@ -13,7 +16,8 @@ const PAUSE_FACTOR: u32 = 50;
 /// The limit of that pause, which delays every announcement.
 const MAX_PAUSE: Duration = Duration::from_secs(15);
 
-pub(super) async fn run(mut leader: LeaderContext, problems: Problems) {
+/// `announced` is signalled after each scan whose announcements have all been committed.
+pub(super) async fn run(mut leader: LeaderContext, problems: Problems, announced: watch::Sender<()>) {
     let start = Instant::now();
     let mut term = None;
     let mut monitor = Monitor::default();
@@ -36,12 +40,17 @@ pub(super) async fn run(mut leader: LeaderContext, problems: Problems) {
         (commands, monitor) = spawn_blocking(decide).await.unwrap_or_default();
         let cost = latest.cost + decided_at.elapsed();
         next_scan_at = Instant::now() + (cost * PAUSE_FACTOR).clamp(MAX_SCAN_AGE, MAX_PAUSE);
-        // One at a time, because each may list thousands of workers.
-        for command in commands {
-            if let Err(failure) = tenure.propose_one(&leader.group, command).await {
-                tracing::warn!(%failure, "failed to announce a problem; retrying");
-                break;
-            }
+        match commit(&leader, tenure, commands).await {
+            Ok(()) => announced.send_replace(()),
+            Err(failure) => tracing::warn!(%failure, "failed to announce a problem; retrying"),
         }
     }
+}
+
+/// One at a time, because each may list thousands of workers.
+async fn commit(leader: &LeaderContext, tenure: Tenure, commands: Vec<Command>) -> Result<(), Failure> {
+    for command in commands {
+        tenure.propose_one(&leader.group, command).await?;
+    }
+    Ok(())
 }

@@ -7,6 +7,7 @@
 //! about it, and then refuses it again. A receiver that refuses everything is treated as unavailable, and loses nothing.
 //! A server error needs better evidence than a notice; see [`probe`].
 
+mod heartbeat;
 mod pace;
 mod probe;
 mod response;
@@ -25,6 +26,7 @@ use pace::Pacer;
 use response::{AMBIGUOUS_FAILURE_BACKOFF, Verdict};
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -44,7 +46,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(600);
 const REFUSED_KIND: &str = "webhook.refused";
 
 /// Runs the leader loop that maintains one sender task per webhook.
-pub(super) async fn run(mut leader: LeaderContext, dial: DialOptions, keys: SecretKeys) {
+pub(super) async fn run(mut leader: LeaderContext, dial: DialOptions, keys: SecretKeys, scans: watch::Receiver<()>) {
     let tracker = TaskTracker::new();
     let mut senders = HashMap::<(u64, u64), AbortOnDropHandle<()>>::new();
     loop {
@@ -69,7 +71,11 @@ pub(super) async fn run(mut leader: LeaderContext, dial: DialOptions, keys: Secr
                     backoff: POLL_INTERVAL,
                     sent_early: BTreeSet::new(),
                 };
-                AbortOnDropHandle::new(tracker.spawn(sender.run()))
+                if sender.webhook.is_heartbeat() {
+                    AbortOnDropHandle::new(tracker.spawn(sender.send_heartbeats(scans.clone())))
+                } else {
+                    AbortOnDropHandle::new(tracker.spawn(sender.run()))
+                }
             });
             senders.insert(key, task);
         }

@@ -3,7 +3,7 @@
 use super::{MIN_STOP_TIMEOUT, StartError, leave};
 use crate::api::{self, ApiListener};
 use crate::consensus::{self, Group, GroupError};
-use crate::diagnostics::DiagnosticsCollector;
+use crate::diagnostics::{DiagnosticsCollector, QuorumWatch};
 use crate::leader::LeaderContext;
 use crate::lifecycle::{LeaveRequest, Lifecycle};
 use crate::options::{ApiListen, Bootstrap, Listen, Timers, default_advertise_uri};
@@ -362,6 +362,7 @@ impl CoreComponents {
                 tls: sockets.tls.clone(),
                 dashboard_url: sockets.dashboard(node).base_url,
                 upgrades: Default::default(),
+                quorum: QuorumWatch::new(&self.dir),
             }),
             control_upgrader: ControlUpgrader {
                 me: node,
@@ -426,6 +427,7 @@ impl CoreComponents {
     fn spawn_loops(&self, dependents: &DependentComponents) {
         let lifecycle = &self.lifecycle;
         lifecycle.spawn("disk watch", self.disk.clone().run());
+        lifecycle.spawn("quorum watch", dependents.problems.diagnostics.quorum.clone().run(self.group.clone()));
         lifecycle.spawn("credential loop", dependents.live_sessions.clone().run());
         lifecycle.spawn("archive loop", Arc::clone(&dependents.replication).run());
         lifecycle.spawn("file loop", dependents.files.clone().run());

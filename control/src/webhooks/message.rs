@@ -62,8 +62,18 @@ impl Message {
     pub(crate) fn test(cluster: &str, webhook: &str) -> Self {
         let summary = Summary::new("test message", &[format!("cluster {cluster}: webhook {webhook} works")]);
         let text = summary.markdown();
-        let payload = encode(&Payload { text, cluster, webhook, test: true, gap: None, events: &[] });
-        Self { id: format!("msg_{:032x}", rand::random::<u128>()), payload, summary, event_count: 0 }
+        Self::without_events(summary, &Payload { text, cluster, webhook, test: true, gap: None, events: &[] })
+    }
+
+    pub(crate) fn heartbeat(cluster: &str, webhook: &str) -> Self {
+        let summary = Summary::new("heartbeat", &[format!("cluster {cluster} is watching for problems")]);
+        let text = summary.markdown();
+        Self::without_events(summary, &Payload { text, cluster, webhook, test: false, gap: None, events: &[] })
+    }
+
+    /// Its id is random, because a receiver must not take it for a repetition.
+    fn without_events(summary: Summary, payload: &Payload) -> Self {
+        Self { id: format!("msg_{:032x}", rand::random::<u128>()), payload: encode(payload), summary, event_count: 0 }
     }
 
     /// The size of the body in bytes, without the display fields.

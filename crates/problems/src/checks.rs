@@ -6,6 +6,7 @@ mod instances;
 mod planned;
 mod queue;
 mod services;
+mod sites;
 mod tasks;
 mod waits;
 mod workers;
@@ -22,6 +23,7 @@ pub fn run_checks(inputs: Inputs) -> Scan {
     cluster::check(&inputs, &mut findings);
     workers::check(&inputs, &gaps, &mut findings);
     instances::check(&inputs, &mut findings);
+    sites::check(&inputs, &mut findings);
     let task_states = tasks::check(&inputs, &mut findings);
     services::check(&inputs, &gaps, &mut findings);
     waits::check(&inputs, &mut findings);

@@ -37,6 +37,8 @@ pub struct Finding {
     pub since_ms: Option<u64>,
     /// Set for a past incident, as opposed to a fault that is present.
     pub occurrence: Option<Occurrence>,
+    /// The services of the task's Compose project that are down.
+    pub services: Vec<String>,
     /// For unplaced work: whether the return of a worker would end it.
     pub awaits_worker: bool,
     /// Whether it would be critical, if it were not part of a planned gap that is on time.
@@ -70,6 +72,11 @@ pub enum Scope {
 impl Finding {
     pub fn is_critical(&self) -> bool {
         self.severity == Severity::Critical
+    }
+
+    /// Whether `status ack` takes it off the list.
+    pub fn is_dismissible(&self) -> bool {
+        self.occurrence.is_some() || self.kind == ProblemKind::TaskMissing
     }
 
     /// The number of tasks or workers that the finding stands for.
@@ -112,6 +119,7 @@ impl Finding {
             list_filter: None,
             since_ms: None,
             occurrence: None,
+            services: Vec::new(),
             awaits_worker: false,
             is_planned: false,
         }

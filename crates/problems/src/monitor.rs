@@ -6,6 +6,8 @@
 
 mod ending;
 mod events;
+mod quorum;
+mod services;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +19,8 @@ use longshore_api::status::ProblemKind as Kind;
 use longshore_state::{CaseId, Command, Headline, MAX_CASES_PER_COMMAND, OpenCase, ProblemCommand, ProblemId};
 use longshore_wire::NodeId;
 use longshore_wire::level::PROBLEMS;
+use longshore_wire::level::SITE_PROBLEMS;
+use services::DownServices;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -38,6 +42,9 @@ pub struct Monitor {
     cases: HashMap<CaseId, Timers>,
     /// The workers that are down for any cause that has not been announced.
     outages: HashMap<NodeId, Timers>,
+    services: DownServices,
+    /// Whether the loss of the quorum that the control nodes still report has been announced.
+    has_announced_outage: bool,
     /// When each problem may be announced again, and when its end may.
     next_open_ms: HashMap<Arc<ProblemId>, u64>,
     next_close_ms: HashMap<Arc<ProblemId>, u64>,
@@ -70,6 +77,12 @@ impl Timers {
         }
         self.lasted_ms
     }
+
+    const fn record_absence_unless_seen(&mut self, now_ms: u64) {
+        if matches!(self.presence, Presence::SeenAt(seen_ms) if seen_ms < now_ms) {
+            self.presence = Presence::GoneSince(now_ms);
+        }
+    }
 }
 
 impl Monitor {
@@ -82,7 +95,14 @@ impl Monitor {
         self.next_open_ms.retain(|_, next_ms| *next_ms > now_ms);
         self.next_close_ms.retain(|_, next_ms| *next_ms > now_ms);
         let due = self.record_findings(scan, now_ms);
-        let mut commands = self.open(scan, &due, now_ms);
+        let mut commands = Vec::new();
+        let outage_ms = quorum::recent_outage_ms(&scan.inputs).filter(|outage_ms| *outage_ms >= CRITICAL_DELAY_MS);
+        if !std::mem::replace(&mut self.has_announced_outage, outage_ms.is_some()) {
+            commands.extend(outage_ms.into_iter().flat_map(quorum::announce));
+        }
+        commands.extend(self.open(scan, &due, now_ms));
+        let is_present = |case: &CaseId| self.cases.get(case).is_some_and(|it| it.presence == Presence::SeenAt(now_ms));
+        commands.extend(self.services.forget_recovered(scan.inputs.state.open_problems(), is_present, now_ms));
         commands.extend(self.close(scan, now_ms));
         commands.into_iter().map(Command::Problem).collect()
     }
@@ -101,8 +121,12 @@ impl Monitor {
                 let mut is_due = false;
                 for worker in events::case_workers(finding) {
                     let case = (Arc::clone(&problem), worker);
-                    let is_open =
-                        scan.inputs.state.open_problems().get(&case).is_some_and(|it| !has_recurred(finding, it));
+                    let open = scan.inputs.state.open_problems().get(&case);
+                    let is_open = open.is_some_and(|it| !has_recurred(finding, it));
+                    for service in finding.services.iter().filter(|_| scan.inputs.state.level() >= SITE_PROBLEMS) {
+                        let is_new = open.is_some_and(|it| !it.facts.services.contains(service));
+                        is_due |= self.services.record(&case, service, now_ms) >= delay_ms && is_new;
+                    }
                     let mut lasted_ms = self.cases.entry(case).or_insert(Timers::new(now_ms)).record_presence(now_ms);
                     if let Some(worker) =
                         worker.filter(|_| !is_open && is_outage(finding) && !is_implied(scan, finding))

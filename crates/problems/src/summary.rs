@@ -61,7 +61,6 @@ pub fn describe(state: &State, cases: &[&Finding]) -> StatusProblem {
     }
     let times = cases.iter().filter_map(|case| case.since_ms);
     let is_uniform = cases.iter().all(|case| case.list_filter == example.list_filter);
-    let dismissible = example.occurrence.is_some();
     StatusProblem {
         kind: example.kind,
         severity: example.severity,
@@ -74,8 +73,8 @@ pub fn describe(state: &State, cases: &[&Finding]) -> StatusProblem {
         node: worker.map(|worker| worker.to_string()),
         task: example.task.as_ref().filter(|id| state.flows().task(id).is_some()).map(ToString::to_string),
         state: if is_uniform { example.list_filter.clone() } else { None },
-        since: if dismissible { times.max() } else { times.min() },
-        dismissible,
+        since: if example.occurrence.is_some() { times.max() } else { times.min() },
+        dismissible: example.is_dismissible(),
     }
 }
 

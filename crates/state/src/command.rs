@@ -17,6 +17,7 @@ use crate::flows::legacy::WaveResult;
 use crate::flows::options::{InstanceSpec, RolloutOverrides, UpgradeOptions, UpgradeTarget};
 use crate::flows::record::DesiredInstanceState;
 use crate::flows::rollout::{RolloutPlan, Update};
+use crate::flows::vacancies::VacancyKey;
 use crate::incidents::IncidentKey;
 use crate::nodes::record::{CloneAlarm, ControlNode, WorkerNode};
 use crate::outboxes::OutboxCommand;
@@ -418,6 +419,8 @@ pub enum Command {
     Queue(QueueCommand),
     /// Dismisses past incidents, each given with its time; at most `MAX_INCIDENTS_PER_COMMAND`.
     DismissIncidents(Vec<(IncidentKey, u64)>),
+    /// Accepts that these sites have no task; at most `MAX_INCIDENTS_PER_COMMAND`.
+    DismissVacancies(Vec<VacancyKey>),
     /// Announces a problem or its end.
     Problem(ProblemCommand),
 }

@@ -11,6 +11,7 @@ pub(crate) mod delivery;
 pub(crate) mod deployments;
 pub(crate) mod exclusive;
 mod failed_jobs;
+pub(crate) mod failed_runs;
 pub(crate) mod groups;
 pub(crate) mod hand_run;
 pub(crate) mod instances;
@@ -33,13 +34,16 @@ pub(crate) mod stops;
 pub(crate) mod tables;
 pub(crate) mod tasks;
 mod topics;
+pub(crate) mod vacancies;
 mod verdict;
 pub(crate) mod view;
 
 use crate::auth::Auth;
 use crate::flows::data::Locations;
+use crate::flows::failed_runs::FailedRuns;
 use crate::flows::tables::{Apps, Instances, Tasks};
 use crate::flows::tasks::Task;
+use crate::flows::vacancies::Vacancies;
 use crate::nodes::Nodes;
 use crate::nodes::cluster::Cluster;
 use crate::outcome::ApplyContext;
@@ -57,6 +61,8 @@ pub struct Flows {
     /// The workers on which instances have left data.
     pub(crate) locations: Locations,
     pub(crate) secrets: Secrets,
+    pub(crate) vacancies: Vacancies,
+    pub(crate) failed_runs: FailedRuns,
 }
 
 impl fmt::Debug for Flows {

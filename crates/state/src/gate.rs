@@ -21,7 +21,6 @@ use crate::nodes::record::Node;
 use crate::queue::{Target, TargetState};
 use longshore_wire::NodeId;
 use longshore_wire::deployment::Phase;
-use longshore_wire::service::SITE_LABEL;
 use longshore_wire::task::{DesiredNodeState, TaskState};
 use longshore_wire::verdict::{Lifetime, Verdict};
 use std::cell::LazyCell;
@@ -117,14 +116,6 @@ impl Operation {
             }
             _ => None,
         }
-    }
-}
-
-impl Instance {
-    /// The label whose values are the sites of this instance's tasks.
-    pub(crate) fn site_label(&self) -> &str {
-        let target = self.running_rollout().and_then(|rollout| self.specs.get(&rollout.spec()));
-        target.and_then(|spec| spec.per.as_deref()).or(self.per.as_deref()).unwrap_or(SITE_LABEL)
     }
 }
 

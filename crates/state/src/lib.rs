@@ -76,6 +76,7 @@ pub use flows::secrets::{ExposedSecret, OutdatedSecret, SecretResolver, SecretRo
 pub use flows::sites::older_adopters_warning;
 pub use flows::tables::{Apps, Instances, Tasks};
 pub use flows::tasks::Task;
+pub use flows::vacancies::VacancyKey;
 pub use flows::view::TaskView;
 pub use history::{History, HistoryItem};
 pub use incidents::{INCIDENT_LIFETIME_MS, Incident, IncidentKey, IncidentKind, Incidents, MAX_INCIDENTS_PER_COMMAND};
@@ -105,4 +106,4 @@ pub use secrets::reseal::{KeyRotationCommand, SealedItem};
 pub use secrets::{Sealed, SecretCommand, SecretName, SecretVersion, Secrets};
 pub use services::{MAX_SITE_WORKERS, NotReady, Outlook, ServiceIndex, ServiceProvider, ServiceRequest, ServiceUser};
 pub use topics::{DEFAULT_TOPIC_QUOTA_BYTES, RecordRef, Topic, TopicCommand, Topics, check_commit};
-pub use webhooks::{StoredTarget, Webhook, WebhookCommand, WebhookProgress, WebhookTarget, Webhooks};
+pub use webhooks::{HEARTBEAT_KIND, StoredTarget, Webhook, WebhookCommand, WebhookProgress, WebhookTarget, Webhooks};

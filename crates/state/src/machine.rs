@@ -24,6 +24,7 @@ mod task_writes;
 mod ticks;
 mod tokens;
 mod topics;
+mod vacancies;
 
 pub use restore::Counts;
 
@@ -295,6 +296,10 @@ impl State {
             }
             Command::DismissIncidents(incidents) => {
                 self.incidents.dismiss(incidents, ctx.now_ms);
+                Ok(Reply::Done)
+            }
+            Command::DismissVacancies(keys) => {
+                self.flows.vacancies.dismiss(keys);
                 Ok(Reply::Done)
             }
             Command::Problem(command) => self.announce_problem(ctx, command),

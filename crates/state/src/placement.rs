@@ -14,9 +14,11 @@ mod partitions;
 mod requirements;
 mod tracker;
 mod unplaced;
+mod vacant_sites;
 mod workers;
 
 pub use unplaced::{Unplaced, UnplacedCause, UnplacedGroup};
+pub use vacant_sites::{VacancyCause, VacantSite};
 
 use crate::command::Command;
 use crate::flows::assign::{Assignment, Move};

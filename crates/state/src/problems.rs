@@ -41,6 +41,9 @@ pub struct CaseFacts {
     pub worker_name: Option<String>,
     /// For a past incident: when it happened, in Unix milliseconds.
     pub occurred_ms: Option<u64>,
+    /// The services of a Compose project that are down. Another one is announced again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<String>,
 }
 
 /// The first line of a problem, without the number of its cases.
@@ -65,8 +68,32 @@ pub enum Headline {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemCommand {
-    Open { problem: Arc<ProblemId>, headline: Arc<Headline>, cases: Vec<(Option<NodeId>, CaseFacts)>, event: NewEvent },
-    Close { problem: Arc<ProblemId>, cases: Vec<Option<NodeId>>, event: Option<NewEvent> },
+    Open {
+        problem: Arc<ProblemId>,
+        headline: Arc<Headline>,
+        cases: Vec<(Option<NodeId>, CaseFacts)>,
+        event: NewEvent,
+    },
+    Close {
+        problem: Arc<ProblemId>,
+        cases: Vec<Option<NodeId>>,
+        event: Option<NewEvent>,
+    },
+    /// Takes services that work again out of cases that stay open.
+    ForgetServices {
+        problem: Arc<ProblemId>,
+        services: Vec<(Option<NodeId>, String)>,
+    },
+}
+
+impl ProblemCommand {
+    pub(crate) fn names_services(&self) -> bool {
+        match self {
+            Self::Open { cases, .. } => cases.iter().any(|(_, facts)| !facts.services.is_empty()),
+            Self::Close { .. } => false,
+            Self::ForgetServices { .. } => true,
+        }
+    }
 }
 
 /// Cloning is cheap.
@@ -106,7 +133,9 @@ impl OpenProblems {
                 for (worker, facts) in cases {
                     let case = OpenCase { headline: Arc::clone(headline), facts: facts.clone() };
                     let old = self.cases.insert((Arc::clone(problem), *worker), case);
-                    has_changed |= old.is_none_or(|old| old.facts.occurred_ms != facts.occurred_ms);
+                    has_changed |= old.is_none_or(|old| {
+                        (old.facts.occurred_ms, &old.facts.services) != (facts.occurred_ms, &facts.services)
+                    });
                 }
                 Some(event)
             }
@@ -115,6 +144,14 @@ impl OpenProblems {
                     has_changed |= self.cases.remove(&(Arc::clone(problem), worker)).is_some();
                 }
                 event.as_ref()
+            }
+            ProblemCommand::ForgetServices { problem, services } => {
+                for (worker, service) in services {
+                    if let Some(case) = self.cases.get_mut(&(Arc::clone(problem), *worker)) {
+                        case.facts.services.retain(|other| other != service);
+                    }
+                }
+                None
             }
         };
         event.filter(|_| has_changed)

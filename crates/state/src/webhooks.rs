@@ -12,6 +12,9 @@ use std::fmt;
 /// megabyte.
 const MAX_WEBHOOKS: usize = 32;
 
+/// The kind with which a webhook gets heartbeats instead of events.
+pub const HEARTBEAT_KIND: &str = "heartbeat";
+
 /// A URL to which the leader posts events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Webhook {
@@ -69,6 +72,12 @@ pub struct WebhookProgress {
     /// When the receiver answered that the webhook is gone. Nothing is sent while this is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped_ms: Option<u64>,
+}
+
+impl Webhook {
+    pub fn is_heartbeat(&self) -> bool {
+        self.kinds == [HEARTBEAT_KIND]
+    }
 }
 
 impl WebhookProgress {

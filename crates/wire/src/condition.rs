@@ -2,6 +2,7 @@
 //!
 //! A condition is derived from the worker's report and from what the task is meant to do. It is never stored or sent.
 
+use crate::StatusMessage;
 use crate::adoption::AdoptionStage;
 use crate::deployment::{DeploymentStatus, Phase, Waiting};
 use crate::task::{TaskState, TaskStatus};
@@ -96,6 +97,8 @@ pub struct Observation<'a> {
     pub is_withheld: bool,
     /// Says what its runtime lacks, if its machine has lost that.
     pub missing_runtime: Option<&'a str>,
+    /// Why the last scheduled run in its place has failed, which may be that of an earlier task.
+    pub site_run_failure: Option<&'a StatusMessage>,
 }
 
 /// What a task is meant to do.
@@ -245,9 +248,11 @@ impl Observation<'_> {
     /// Finds an outage that the verdict omits. A change clears the verdict, but only a run can show that a job works
     /// again, and a service that was down before a change does not count against it.
     fn earlier_outage(&self) -> Option<Outage> {
-        let status = self.status.filter(|_| self.state != TaskState::Paused)?;
-        let last_run = status.schedule.as_ref().and_then(|schedule| schedule.results.last());
-        if let Some(error) = last_run.and_then(|run| run.failure.as_ref()) {
+        if self.state == TaskState::Paused {
+            return None;
+        }
+        let last_run = self.status.and_then(|status| status.schedule.as_ref()?.results.last());
+        if let Some(error) = last_run.map_or(self.site_run_failure, |run| run.failure.as_ref()) {
             return Some(Outage::of_failed_run(Some(error.to_string())));
         }
         let reported = self.reported().filter(|reported| !reported.down_services.is_empty())?;
@@ -308,6 +313,7 @@ mod tests {
             is_connected: true,
             is_withheld: false,
             missing_runtime: None,
+            site_run_failure: None,
         };
         Condition::of(&seen, &Expectation { keeps_running: true, is_exclusive: false, start_ms: 60_000 })
     }

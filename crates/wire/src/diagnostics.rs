@@ -46,6 +46,8 @@ pub struct Diagnostics {
     pub upgrading: Vec<NodeId>,
     /// The tasks that have adopted a project, and that a restore has lost, each with its worker.
     pub unmanaged: Vec<(NodeId, TaskId)>,
+    /// For how long the node was without a quorum, in milliseconds, if it still is or has just regained it.
+    pub quorum_gap_ms: Option<u64>,
     /// Whether a list was cut short.
     pub truncated: bool,
 }

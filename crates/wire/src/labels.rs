@@ -31,6 +31,15 @@ pub enum LabelError {
 }
 
 impl Labels {
+    /// The argument of `node label` that gives a label the value which it has here, or removes it.
+    pub fn edit_for(&self, name: &str) -> String {
+        match self.get(name) {
+            Some(Some(value)) => format!("{name}={value}"),
+            Some(None) => name.to_owned(),
+            None => format!("{name}-"),
+        }
+    }
+
     /// Whether `text` is the name of a single label, without a value or key.
     pub fn is_name(text: &str) -> bool {
         text.parse::<Self>().is_ok_and(|labels| labels.items().eq([text]))

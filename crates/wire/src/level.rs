@@ -71,6 +71,8 @@ pub const COMPOSE_FAILOVER_CHECK: u32 = PROBLEMS;
 pub const SITE_DIRS: u32 = 13;
 /// The feature level from which the stop of a task in an unknown state is not recorded as a start.
 pub const UNKNOWN_STOPS: u32 = SITE_DIRS;
+/// The feature level that remembers the sites that have lost a task, and adds heartbeats and alerts for each service.
+pub const SITE_PROBLEMS: u32 = SITE_DIRS;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = SITE_DIRS;
 

@@ -58,7 +58,7 @@ pub use codec::{DecodeError, decode, decode_all, decode_exact, encode, encode_in
 pub use failure::{Code, Failure, Outcome};
 pub use ids::{ClusterId, Digest, Epoch, Generation, NodeId, RequestId, SLOTS, ShortId, Slot, TaskId};
 pub use labels::Labels;
-pub use note::{StatusMessage, shorten};
+pub use note::{StatusMessage, shell_word, shorten};
 pub use uri::{ClusterUri, Endpoint, Transport};
 
 use serde::{Deserialize, Serialize};

@@ -26,6 +26,14 @@ impl fmt::Display for StatusMessage {
     }
 }
 
+/// Writes text as one word of a command that an operator may paste into a shell, with quotes only where needed.
+pub fn shell_word(text: &str) -> String {
+    if !text.is_empty() && text.chars().all(|letter| letter.is_alphanumeric() || "_-.=/:@".contains(letter)) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
 /// Truncates a string that is longer than `max` bytes, and ends it with `…`.
 pub fn shorten(mut text: String, max: usize) -> String {
     const ELLIPSIS: char = '…';

@@ -214,3 +214,32 @@ fn a_restored_cluster_sends_its_backlog_and_reports_a_gap() {
     assert!(last[0]["text"].as_str().unwrap().contains("a gap"));
     wait_listed(&single.cli(), "ops", |entry| entry["last_gap"].is_u64());
 }
+
+#[test]
+fn heartbeats_stop_without_a_quorum_whose_loss_is_announced_afterwards() {
+    let mut cluster = Cluster::start(0, Reachability::All);
+    let receiver = Receiver::start(None);
+    let leader = wait_for("a leader", || cluster.leader_seen_by(0));
+    let cli = cluster.cli(leader);
+    wait_feature_level(&cli);
+    let mixed = cli.run(&["webhook", "add", "both", &receiver.url, "--kind", "heartbeat,problem"]);
+    assert!(stderr(&mixed).contains("a webhook of its own"), "{mixed:?}");
+    receiver.add(&cli, "alive", "heartbeat", "200");
+    receiver.add(&cli, "ops", "problem", "200");
+    let sent = receiver.wait("alive", "200", |messages| !messages.is_empty()).len();
+
+    let others = Vec::from_iter((0..3).filter(|index| *index != leader));
+    for index in &others {
+        cluster.controls[*index].kill();
+    }
+    // Two heartbeats would be due in this time, and a shorter outage is not announced.
+    std::thread::sleep(std::time::Duration::from_secs(45));
+    assert_eq!(receiver.messages("alive", "200").len(), sent);
+    for index in others {
+        cluster.controls[index].start(&[]);
+    }
+    receiver.wait("alive", "200", |messages| messages.len() > sent);
+    let messages = receiver.wait("ops", "200", |it| event_fields(it, "problem").contains(&json!("no_quorum")));
+    let lengths = event_fields(&messages, "duration_ms");
+    assert!(lengths.iter().any(|length| length.as_u64() >= Some(35_000)), "{lengths:?}");
+}

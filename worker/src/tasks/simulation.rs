@@ -11,7 +11,7 @@
 //!
 //! Each run has three parts. [`scenario`] mixes operator commands with faults. [`invariants`], [`interruptions`],
 //! [`stops`] and [`alerts`] check every step, and [`convergence`] checks the result once the faults have ended.
-//! Some seeds continue with [`adoptions`], in a cluster of their own.
+//! Some seeds continue with [`adoptions`] or [`lost_sites`], in a cluster of their own.
 //! [`coverage`] lists all invariants, and [`exclusions`] the situations in which one is not checked.
 //!
 //! `just simulate FROM..TO` runs other seeds. A range of one seed prints every step.
@@ -28,6 +28,7 @@ mod engine;
 mod exclusions;
 mod interruptions;
 mod invariants;
+mod lost_sites;
 mod operator;
 mod random;
 mod reboots;
@@ -61,8 +62,8 @@ const MAX_FAILED_SEEDS: usize = 20;
 /// The number of simulated workers in most runs, and in the others.
 const SITES: usize = 3;
 const MAX_SITES: usize = 8;
-/// One seed in this many also simulates adoptions.
-const SEEDS_PER_ADOPTION: u64 = 8;
+/// One seed in this many also simulates adoptions, and another one lost sites.
+const SEEDS_PER_EXTRA: u64 = 8;
 /// The wall-clock time at which each run starts.
 const START_UNIX_MS: u64 = 1_800_000_000_000;
 
@@ -130,13 +131,15 @@ fn simulate(seed: u64, [current, legacy]: &[State; 2], is_traced: bool) -> Cover
     let mut operator = Operator::new(&mut world);
     scenario::run(&mut operator);
     convergence::check(&mut operator);
-    if !seed.is_multiple_of(SEEDS_PER_ADOPTION) {
-        return world.coverage;
-    }
-    let mut moving = new_world(current, &[CURRENT], Random::new(seed), is_traced);
-    moving.coverage = world.coverage;
-    adoptions::run(&mut Operator::new(&mut moving));
-    moving.coverage
+    let extra: fn(&mut Operator) = match seed % SEEDS_PER_EXTRA {
+        0 => adoptions::run,
+        1 => lost_sites::run,
+        _ => return world.coverage,
+    };
+    let mut own = new_world(current, &[CURRENT], Random::new(seed), is_traced);
+    own.coverage = world.coverage;
+    extra(&mut Operator::new(&mut own));
+    own.coverage
 }
 
 /// Returns a cluster with connected workers, each of one of these feature levels.

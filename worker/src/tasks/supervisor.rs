@@ -97,6 +97,7 @@ impl TaskSummary {
             is_connected: true,
             is_withheld: false,
             missing_runtime: self.missing_runtime.as_deref(),
+            site_run_failure: None,
         };
         let expected = Expectation {
             keeps_running: spec.is_some_and(|it| it.long_running && Lifetime::of(&it.settings, true) != Lifetime::Job),

@@ -10,7 +10,11 @@ use longshore_api::instances::{self, Instance, InstancePlan, InstanceQuery};
 use longshore_api::nodes::{self, LabelTarget, Node, NodeQuery, NodeSelector, NodeState, NodeUpdate, WantedState};
 use longshore_wire::Labels;
 use longshore_wire::service::SITE_LABEL;
+use longshore_wire::shell_word;
 use std::collections::BTreeMap;
+
+/// With names of 64 bytes, a selector for this many workers stays within its limit of 4,096.
+const MAX_NAMES_PER_SELECTOR: usize = 50;
 
 /// Applies an update to the target nodes, and returns the updated nodes.
 pub(super) async fn update_nodes(remote: &Remote, targets: &Targets, update: &NodeUpdate) -> anyhow::Result<Vec<Node>> {
@@ -118,6 +122,9 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
     for warning in &warnings {
         warn(Some(warning));
     }
+    for warning in describe_ended_tasks(&changed) {
+        warn(Some(&warning));
+    }
     remote.print(&changed, |nodes| {
         for node in nodes {
             output::message(&format!("{}: {}", sanitize(&node.name), sanitize(&cell(&node.labels))));
@@ -125,6 +132,31 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
         warn_of_remaining_labels(nodes, &labels);
         Ok(())
     })
+}
+
+/// Names the tasks that new labels have ended, with one command for the workers that the same labels bring back.
+fn describe_ended_tasks(changed: &[Node]) -> Vec<String> {
+    let mut by_effect = BTreeMap::<_, Vec<String>>::new();
+    for node in changed.iter().filter(|node| !node.ended_instances.is_empty()) {
+        by_effect.entry((&node.ended_instances, &node.undo_labels)).or_default().push(node.name.clone());
+    }
+    let mut warnings = Vec::new();
+    for ((instances, edits), names) in by_effect {
+        let edits = Vec::from_iter(edits.iter().map(|edit| shell_word(edit))).join(" ");
+        for names in names.chunks(MAX_NAMES_PER_SELECTOR) {
+            let tests = Vec::from_iter(names.iter().map(|name| format!("name=\"{name}\"")));
+            let target = match names {
+                [name] => shell_word(name),
+                _ => format!("--where {}", shell_word(&tests.join(" || "))),
+            };
+            warnings.push(format!(
+                "this ends {} on {}; to undo it, run `longshore node label {target} {edits}`",
+                instances.join(", "),
+                output::format_names(names)
+            ));
+        }
+    }
+    warnings
 }
 
 /// Returns warnings about the side effects of a change of labels. Must be called before the change.

@@ -105,7 +105,12 @@ async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary,
     let is_missing = |node: &&Node| {
         matches!(api.node_state(&state, node), None | Some(NodeState::NotConnected | NodeState::Launching))
     };
-    summary::limit(counted, query.limit, nodes().filter(is_missing).flat_map(values))
+    let mut counted = summary::limit(counted, query.limit, nodes().filter(is_missing).flat_map(values))?;
+    if query.versions {
+        let members = nodes().flat_map(|node| values(node).into_iter().map(move |value| (value, node.id)));
+        summary::add_versions(&mut counted, &state, members);
+    }
+    Ok(counted)
 }
 
 async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Problem> {

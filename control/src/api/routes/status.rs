@@ -44,7 +44,16 @@ async fn acknowledge(api: Api, input: Input<0, (), Acknowledge>) -> Result<Ackno
     }
     api.read(Consistency::Linearizable).await?;
     let scan = current_scan(&api).await?;
-    let (result, incidents) = Viewer::new(&scan, &site, None).select_incidents(kind, name.as_deref());
+    let viewer = Viewer::new(&scan, &site, None);
+    let (result, commands): (_, Vec<Command>) = if kind == ProblemKind::TaskMissing {
+        let keys = viewer.select_vacancies(name.as_deref());
+        let commands = keys.chunks(MAX_INCIDENTS_PER_COMMAND).map(|chunk| Command::DismissVacancies(chunk.to_vec()));
+        (Acknowledged { dismissed: keys.len(), present: 0 }, commands.collect())
+    } else {
+        let (result, incidents) = viewer.select_incidents(kind, name.as_deref());
+        let chunks = incidents.chunks(MAX_INCIDENTS_PER_COMMAND);
+        (result, chunks.map(|chunk| Command::DismissIncidents(chunk.to_vec())).collect())
+    };
     match (result.dismissed, result.present, name) {
         (0, 1.., _) => {
             let message =
@@ -57,8 +66,8 @@ async fn acknowledge(api: Api, input: Input<0, (), Acknowledge>) -> Result<Ackno
         }
         _ => {}
     }
-    for chunk in incidents.chunks(MAX_INCIDENTS_PER_COMMAND) {
-        api.group.propose_one(Command::DismissIncidents(chunk.to_vec())).await?;
+    for command in commands {
+        api.group.propose_one(command).await?;
     }
     Ok(result)
 }

@@ -7,7 +7,7 @@ use longshore_api::ReadQuery;
 use longshore_api::webhooks::{self, NewWebhook, WebhookAdded, WebhookRemoved, WebhookTested};
 use longshore_http::{Input, Problem};
 use longshore_state::{
-    Command, NewEvent, State, StoredTarget, Webhook, WebhookCommand, WebhookProgress, WebhookTarget,
+    Command, HEARTBEAT_KIND, NewEvent, State, StoredTarget, Webhook, WebhookCommand, WebhookProgress, WebhookTarget,
 };
 use longshore_wire::{Code, Failure, encode};
 
@@ -40,7 +40,11 @@ async fn add(api: Api, input: Input<0, (), NewWebhook>) -> Result<WebhookAdded, 
             "kinds: at most {MAX_KINDS} are allowed; use a prefix such as `node` to match several kinds"
         )));
     }
-    kinds.iter().try_for_each(|kind| longshore_state::check_kind(kind)).map_err(Problem::invalid)?;
+    if !kinds.iter().any(|kind| kind == HEARTBEAT_KIND) {
+        kinds.iter().try_for_each(|kind| longshore_state::check_kind(kind)).map_err(Problem::invalid)?;
+    } else if kinds.len() > 1 {
+        return Err(Problem::invalid("kinds: `heartbeat` needs a webhook of its own; add another one for the events"));
+    }
     let target = WebhookTarget { url, key: rand::random() };
     let secret = format!("whsec_{}", BASE64_STANDARD.encode(target.key));
     let added = WebhookAdded { name: name.clone(), kinds: kinds.clone(), secret };

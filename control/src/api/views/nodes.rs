@@ -96,6 +96,8 @@ impl Context {
             stranded: None,
             failed_jobs: failed_jobs(state, node),
             missing_data: missing_data(&self.group.state(), node),
+            ended_instances: Vec::new(),
+            undo_labels: Vec::new(),
             stop_timeout_ms: None,
             machine: None,
             problem: None,

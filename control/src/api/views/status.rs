@@ -10,14 +10,15 @@ use longshore_api::status::{
 use longshore_http::convert;
 use longshore_problems::summary::{self, merge};
 use longshore_problems::{Finding, Occurrence, Scan, Scope};
-use longshore_state::{IncidentKey, Node, Selector, State};
+use longshore_state::{IncidentKey, Node, Selector, State, VacancyKey};
 use longshore_wire::{Failure, NodeId};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Display;
 use std::sync::Arc;
 
 const MAX_GROUPS: usize = 200;
+const MAX_SERVICES_PER_GROUP: usize = 10;
 
 /// A scan as one caller sees it.
 pub(crate) struct Viewer<'a> {
@@ -33,13 +34,15 @@ pub(crate) struct Viewer<'a> {
 struct Group {
     is_critical: bool,
     problems: Tally<ProblemKind>,
+    services: BTreeSet<String>,
     workers: Tally<NodeState>,
 }
 
 impl Group {
     fn describe(self) -> StatusGroup {
         let severity = if self.is_critical { Severity::Critical } else { Severity::Warning };
-        StatusGroup { severity, problems: self.problems.into_map(), workers: self.workers.into_map() }
+        let services = self.services.into_iter().take(MAX_SERVICES_PER_GROUP).collect();
+        StatusGroup { severity, problems: self.problems.into_map(), services, workers: self.workers.into_map() }
     }
 }
 
@@ -118,6 +121,18 @@ impl<'a> Viewer<'a> {
         (Acknowledged { dismissed, present: problems.len() - dismissed }, incidents)
     }
 
+    /// Selects the missing tasks of an instance or a worker, or else all.
+    pub(crate) fn select_vacancies(&self, name: Option<&str>) -> Vec<VacancyKey> {
+        let nodes = self.scan.inputs.state.nodes();
+        let findings =
+            self.scan.findings.iter().filter(|it| it.kind == ProblemKind::TaskMissing && self.sees(&it.scope));
+        let keys = findings.filter_map(|finding| Some((*finding.scope.workers().first()?, finding.name.clone()?)));
+        let is_named = |name: &str, (worker, instance): &VacancyKey| {
+            instance == name || nodes.node_name(*worker).eq_ignore_ascii_case(name)
+        };
+        keys.filter(|key| name.is_none_or(|name| is_named(name, key))).collect()
+    }
+
     fn is_site(&self) -> bool {
         self.site.selector().is_some()
     }
@@ -171,6 +186,8 @@ impl<'a> Viewer<'a> {
                 let group = groups.entry(value).or_default();
                 group.is_critical |= finding.is_critical();
                 group.problems.add(finding.kind, finding.affected() as u64);
+                let instance = finding.name.as_deref().unwrap_or_default();
+                group.services.extend(finding.services.iter().map(|service| format!("{instance}/{service}")));
             }
         }
         for (worker, node) in &self.workers {

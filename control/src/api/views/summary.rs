@@ -1,10 +1,13 @@
 //! Builds list summaries: counts items by a grouping value, and within each value by state.
 
-use longshore_api::Summary;
+use super::apps::version_source;
+use longshore_api::{RunningVersion, Summary};
 use longshore_http::Problem;
+use longshore_state::State;
+use longshore_wire::NodeId;
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Display;
 
 /// Counts how often each of a few distinct values occurs. Each is formatted only once, at the end.
@@ -77,6 +80,25 @@ pub(crate) fn limit<'a>(
     summary.affected.retain(|value, _| summary.counts.contains_key(value));
     summary.blocked.retain(|value, _| summary.counts.contains_key(value));
     Ok(summary)
+}
+
+/// Adds the app versions that run on the workers of each value that the summary has kept.
+pub(crate) fn add_versions<'a>(
+    summary: &mut Summary,
+    state: &State,
+    workers: impl Iterator<Item = (Cow<'a, str>, NodeId)>,
+) {
+    let flows = state.flows();
+    let mut running = BTreeSet::new();
+    for (value, worker) in workers.filter(|(value, _)| summary.counts.contains_key(&**value)) {
+        let tasks = flows.tasks().desired_on(worker).filter(|task| task.last_status().is_some() && !task.is_hand_run());
+        running.extend(tasks.map(|task| (value.clone(), &task.app, task.running_version())));
+    }
+    for (value, app, version) in running {
+        let source = flows.apps().version_details(app, version).and_then(version_source);
+        let versions = summary.versions.entry(value.into_owned()).or_default();
+        versions.push(RunningVersion { app: app.clone(), version, source });
+    }
 }
 
 #[cfg(test)]

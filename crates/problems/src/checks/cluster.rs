@@ -41,6 +41,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
         findings.push(Finding::fixed(Kind::Unchecked, message, advice).scope(Scope::Public));
     }
     check_control_names(&inputs.state, findings);
+    check_level(&inputs.state, findings);
     check_keys(inputs, findings);
     check_webhooks(&inputs.state, findings);
     check_storage(&inputs.state, findings);
@@ -84,6 +85,14 @@ fn check_control_names(state: &State, findings: &mut Vec<Finding>) {
             let advice = "Change node.name, or remove one that is gone by its short id in `longshore cluster members`";
             findings.push(Finding::fixed(Kind::DuplicateName, message, advice).about(Subject::ControlNode, &node.name));
         }
+    }
+}
+
+fn check_level(state: &State, findings: &mut Vec<Finding>) {
+    if state.is_level_pinned() {
+        let message = format!("The feature level is held at {}, so no newer feature can be used", state.level());
+        let advice = "Once you no longer need to downgrade, run `longshore cluster level --release`";
+        findings.push(Finding::fixed(Kind::LevelHeld, message, advice));
     }
 }
 

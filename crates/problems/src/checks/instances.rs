@@ -123,7 +123,10 @@ fn check_unplaced(inputs: &Inputs, instance: &Instance, advice: &str) -> Vec<Fin
         };
         let kind = if is_down { Kind::InstanceDown } else { Kind::TaskUnplaced };
         let finding = Finding::new(kind, Headline::counted(&prefix, noun, "without a worker"), advice);
-        let finding = finding.critical_if(is_down).detail(reason.to_owned());
+        let is_drained =
+            |id: &NodeId| state.nodes().node(*id).is_some_and(|it| it.desired_state == DesiredNodeState::Drained);
+        let is_intended = !workers.is_empty() && workers.iter().all(is_drained);
+        let finding = finding.critical_if(is_down && !is_intended).detail(reason.to_owned());
         let awaits_worker = awaits_worker(inputs, instance, cause, &workers);
         let scope = if value.is_some() { Scope::Site(workers) } else { Scope::Candidates(workers) };
         Some(Finding { amount: count, scope, awaits_worker, ..finding })
@@ -244,8 +247,7 @@ fn check_stall(inputs: &Inputs, instance: &Instance) -> Option<Finding> {
 
 fn overdue(state: &State, instance: &Instance, run: &OverdueRun) -> Finding {
     let name = &instance.name;
-    let limit = humantime::format_duration(Duration::from_millis(run.limit_ms));
-    let predicate = format!("overdue: no successful run for more than {limit}");
+    let predicate = overdue_predicate(run.limit_ms);
     let advice = format!("See the last results in `longshore flow show {name}`, and then `longshore flow run {name}`");
     let finding = match run.task {
         Some(task) => Finding::for_task(Kind::RunOverdue, task, &predicate, advice),
@@ -260,6 +262,10 @@ fn overdue(state: &State, instance: &Instance, run: &OverdueRun) -> Finding {
     };
     let is_paused = instance.desired_state == DesiredInstanceState::Paused;
     finding.critical().detail(is_paused.then(|| "the instance is paused".to_owned())).since(run.since_ms)
+}
+
+pub(super) fn overdue_predicate(limit_ms: u64) -> String {
+    format!("overdue: no successful run for more than {}", humantime::format_duration(Duration::from_millis(limit_ms)))
 }
 
 fn describe_secret_rollout(rollout: &SecretRollout) -> String {

@@ -37,14 +37,28 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<String>
         let has_unreported_service =
             !of_process.as_ref().is_some_and(Finding::is_critical) && !task.down_services().is_empty();
         findings.extend(check_runtime(task, &condition).filter(|_| of_process.is_none()));
-        findings.extend(of_process);
+        findings.extend(of_process.map(|finding| with_services(finding, task)));
         findings.extend(check_change(state, task, &view));
         findings.extend(check_duplicate(task));
         findings.extend(check_windows(state, instance, task));
-        findings.extend(check_impairment(instance, task).map(|finding| finding.critical_if(has_unreported_service)));
+        findings.extend(
+            check_impairment(instance, task)
+                .map(|finding| if has_unreported_service { with_services(finding.critical(), task) } else { finding }),
+        );
         check_secrets(state, instance, task, findings);
     }
     states
+}
+
+/// Adds the services that are down. The worker's message explains only the worst of them.
+fn with_services(mut finding: Finding, task: &Task) -> Finding {
+    finding.services = task.down_services().to_vec();
+    if finding.services.len() > 1 {
+        let names = Vec::from_iter(finding.services.iter().map(|service| format!("'{service}'"))).join(", ");
+        let list = format!("the services {names} are down");
+        finding.detail = Some(finding.detail.map_or_else(|| list.clone(), |detail| format!("{list}: {detail}")));
+    }
+    finding
 }
 
 /// Returns `None` for an outage that another check reports with better advice.

@@ -16,7 +16,9 @@ use std::collections::BTreeMap;
 const LAUNCH_GRACE_MS: u64 = 15_000;
 
 pub(super) fn check(inputs: &Inputs, gaps: &PlannedGaps, findings: &mut Vec<Finding>) {
+    let oldest_control = inputs.state.nodes().controls().map(release_numbers).min().flatten();
     for node in inputs.state.nodes().workers() {
+        findings.extend(check_release(node, oldest_control));
         findings.extend(check_connection(inputs, gaps, node));
         findings.extend(check_missing_data(inputs, node));
         findings.extend(check_name(inputs, node));
@@ -84,6 +86,19 @@ fn check_rejected(inputs: &Inputs, findings: &mut Vec<Finding>) {
         let finding = Finding::fixed(Kind::WorkerRejected, message, advice).detail(detail);
         findings.push(finding.about(Subject::Worker, name));
     }
+}
+
+/// A worker that was offline during an upgrade lacks the protections of the new release.
+fn check_release(node: &Node, oldest_control: Option<[u32; 3]>) -> Option<Finding> {
+    let texts = ["runs an older release than the control nodes", "run an older release than the control nodes"];
+    let advice = "Upgrade it with `longshore node upgrade`";
+    let is_older = release_numbers(node)? < oldest_control?;
+    is_older.then(|| warning(Kind::WorkerOutdated, node.id, texts, advice).detail(format!("It has {}", node.version())))
+}
+
+fn release_numbers(node: &Node) -> Option<[u32; 3]> {
+    let mut numbers = node.version().split(['.', '-']).map(|part| part.parse().ok());
+    Some([numbers.next()??, numbers.next()??, numbers.next()??])
 }
 
 fn check_ignored_settings(node: &Node) -> impl Iterator<Item = Finding> {

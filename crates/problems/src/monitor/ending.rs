@@ -28,7 +28,8 @@ impl Ending {
         let instance = problem.name.as_deref().filter(|_| problem.subject == Subject::Instance.to_string());
         let is_stopped = |name| {
             let has_task = |worker| state.flows().tasks().at(name, worker).is_some_and(Task::should_run);
-            let is_about_process = PROCESS_KINDS.iter().any(|kind| kind.to_string() == problem.kind);
+            let is_about_process =
+                PROCESS_KINDS.iter().chain([&Kind::TaskMissing]).any(|kind| kind.to_string() == problem.kind);
             state.flows().instances().get(name).is_none_or(|it| it.desired_state != DesiredInstanceState::Running)
                 || (is_about_process && !worker.is_some_and(has_task))
         };
@@ -102,8 +103,12 @@ fn holds_up(scan: &Scan, (problem, _): &CaseId, task: &Task) -> bool {
         |it: &Finding| scan.inputs.state.open_problems().contains(&(Arc::new(it.problem_id()), Some(task.node)));
     // A worker that prepares a failed adoption again stops reporting the failure, although it has adopted nothing yet.
     let is_unadopted = task.is_hand_run() && problem.kind == Kind::ChangeFailed.to_string();
+    // A new task has a new deadline for its first run, but the site is still without a successful one.
+    let awaits_success = problem.kind == Kind::RunOverdue.to_string()
+        && task.schedule_status().is_none_or(|schedule| schedule.results.iter().all(|run| run.failure.is_some()))
+        && scan.inputs.state.flows().catalog().schedule_of(task).is_some();
     match &problem.name {
-        Some(name) => *name == task.instance && (is_unadopted || is_down),
+        Some(name) => *name == task.instance && (is_unadopted || awaits_success || is_down),
         None => is_down && !faults.any(is_open),
     }
 }

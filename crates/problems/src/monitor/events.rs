@@ -6,6 +6,7 @@ use crate::summary::{self, names_of};
 use longshore_api::status::{ProblemSubject, Severity};
 use longshore_state::{CaseFacts, Category, Headline, NewEvent, ProblemId, State, list_names};
 use longshore_wire::NodeId;
+use longshore_wire::level::SITE_PROBLEMS;
 
 /// A finding has a case for each worker that has the problem itself, or else a single one.
 pub(super) fn case_workers(finding: &Finding) -> impl Iterator<Item = Option<NodeId>> {
@@ -20,6 +21,7 @@ pub(super) fn cases(state: &State, finding: &Finding) -> impl Iterator<Item = (O
             amount: if index == 0 { finding.amount } else { 0 },
             worker_name: worker.map(|worker| state.nodes().node_name(worker)),
             occurred_ms: finding.occurrence.as_ref().map(|occurrence| occurrence.time_ms),
+            services: if state.level() >= SITE_PROBLEMS { finding.services.clone() } else { Vec::new() },
         };
         (worker, facts)
     })
@@ -75,7 +77,7 @@ pub(super) fn resolved(
     }
 }
 
-fn new_event(kind: &str, text: String, problem: &ProblemId, name: Option<&str>) -> NewEvent {
+pub(super) fn new_event(kind: &str, text: String, problem: &ProblemId, name: Option<&str>) -> NewEvent {
     let is_of_instance = problem.subject == ProblemSubject::Instance.to_string();
     NewEvent::new(Category::Nodes, kind, text)
         .with("problem", &problem.kind)

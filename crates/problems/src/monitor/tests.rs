@@ -5,6 +5,7 @@ use crate::finding::Scope;
 use crate::scan::Inputs;
 use longshore_api::status::{ProblemSubject as Subject, Severity};
 use longshore_state::{ControlNode, Event, IncidentKey, IncidentKind, Proposal, Selector, State, WorkerNode};
+use longshore_wire::diagnostics::Diagnostics;
 use longshore_wire::level::CURRENT;
 use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterId, NodeId, RequestId};
@@ -15,11 +16,18 @@ struct Leader {
     now_s: u64,
     /// Whether the workers are connected. At first, only worker 1 is registered.
     is_connected: bool,
+    quorum_gap_ms: Option<u64>,
 }
 
 impl Leader {
     fn new() -> Self {
-        let mut leader = Self { state: State::default(), monitor: Monitor::default(), now_s: 0, is_connected: true };
+        let mut leader = Self {
+            state: State::default(),
+            monitor: Monitor::default(),
+            now_s: 0,
+            is_connected: true,
+            quorum_gap_ms: None,
+        };
         let (node, boot) = (NodeId::from_u128(u128::MAX), RequestId::default());
         let control =
             ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "1".into(), level: CURRENT };
@@ -46,7 +54,11 @@ impl Leader {
                 quorum: true,
                 state: Arc::new(self.state.clone()),
                 worker_states: self.state.nodes().workers().map(|node| (node.id, state)).collect(),
-                diagnostics: [(NodeId::from_u128(u128::MAX), Ok(Default::default()))].into(),
+                diagnostics: [(
+                    NodeId::from_u128(u128::MAX),
+                    Ok(Diagnostics { quorum_gap_ms: self.quorum_gap_ms, ..Diagnostics::default() }),
+                )]
+                .into(),
                 ..Inputs::default()
             };
             let (scan, last) = (Scan::from_findings(inputs, findings(second), Vec::new()), self.state.last_event_id());
@@ -202,4 +214,25 @@ fn past_incident_is_announced_again_if_it_recurs_and_is_never_called_resolved() 
 fn planned_gap_is_not_announced_however_long_it_may_take() {
     let planned = |_| vec![Finding { severity: Severity::Warning, is_planned: true, ..full_disk(1) }];
     assert_eq!(Leader::new().run(700, planned), []);
+}
+
+#[test]
+fn each_further_service_is_announced_also_when_it_fails_again() {
+    let down = |second| {
+        let is_till_down = (100..200).contains(&second) || second >= 400;
+        let services = ["printer"].into_iter().chain(is_till_down.then_some("till")).map(str::to_owned).collect();
+        vec![Finding { services, ..full_disk(1) }]
+    };
+    assert_eq!(Leader::new().run(600, down), [at(30, "opened"), at(130, "opened"), at(430, "opened")]);
+}
+
+#[test]
+fn lost_quorum_is_announced_once_with_its_length() {
+    let mut leader = Leader::new();
+    leader.quorum_gap_ms = Some(29_000);
+    assert_eq!(leader.run(40, when(|_| false)), []);
+    leader.quorum_gap_ms = Some(135_000);
+    assert_eq!(leader.run(40, when(|_| false)), [at(0, "opened"), at(0, "resolved")]);
+    assert!(leader.last_event().text.contains("no quorum for 2m 15s"));
+    assert_eq!(leader.state.open_problems().iter().count(), 0);
 }

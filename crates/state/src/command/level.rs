@@ -11,8 +11,10 @@ use crate::nodes::record::{ControlNode, WorkerNode};
 use crate::nodes::selector::Selector;
 use crate::secrets::SecretCommand;
 use crate::topics::TopicCommand;
+use crate::webhooks::WebhookCommand;
 use longshore_wire::data::is_default;
 use longshore_wire::kv::TxnOp;
+use longshore_wire::level::SITE_PROBLEMS;
 use longshore_wire::level::{
     CATCH_UP_WAVES, DURABLE_WORKERS, FIRST, FLEET, HEARTBEATS, MIN_READY, PLANNED_ROLLOUTS, PROBLEMS, SAFE_CHANGES,
     SHORT_LEASES, SITE_TOKENS, TASK_CONFIG, TOPICS, WORKER_LEVELS,
@@ -30,6 +32,9 @@ impl Command {
             // The options in the plans come from the request, or are in the state already.
             Self::Planned { request, plans: _ } => request.as_deref().map_or(FIRST, Self::level).max(PLANNED_ROLLOUTS),
             Self::DismissIncidents(_) | Self::AcceptEmptyData(_) => longshore_wire::level::INCIDENTS,
+            Self::DismissVacancies(_) => SITE_PROBLEMS,
+            Self::Problem(command) if command.names_services() => SITE_PROBLEMS,
+            Self::Webhook(WebhookCommand::Add(webhook)) if webhook.is_heartbeat() => SITE_PROBLEMS,
             Self::Problem(_) | Self::StartInstance(InstanceSpec { flags: Some(_), .. }) => PROBLEMS,
             Self::RegisterWorker(worker) if !worker.missing_runtimes.is_empty() => PROBLEMS,
             Self::CreateToken(token) if token.id_token().is_some() => longshore_wire::level::REVOCATIONS,

@@ -46,6 +46,8 @@ impl Command {
             | Self::Secret(SecretCommand::Remove(_))
             | Self::Webhook(WebhookCommand::Remove(_))
             | Self::RemoveNode { .. }
+            // The full disk itself must be announced.
+            | Self::Problem(_)
             // An app or a topic can be removed only after its tasks have stopped and their workers have reported that,
             // which may be after a restart of the nodes.
             | Self::SetInstance { desired: DesiredInstanceState::Stopped, .. }

@@ -214,6 +214,12 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
             if workers.is_empty() { event } else { on_nodes(event, &workers) }
         }
 
+        Command::DismissVacancies(keys) => {
+            let workers = Vec::from_iter(BTreeSet::from_iter(keys.iter().map(|(worker, _)| *worker)));
+            let event = NewEvent::action("status.ack", "dismissed task_missing".to_owned());
+            on_nodes(event.with("problem", "task_missing"), &workers)
+        }
+
         Command::Queue(QueueCommand::Cancel { id, force }) => {
             object_event("queue.cancelled", "cancelled queue", "entry", &id.to_string()).with("force", force)
         }

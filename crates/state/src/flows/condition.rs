@@ -33,6 +33,7 @@ impl Flows {
                 || self.task_views().worker_too_old_reason(task).is_some()
                 || self.leases().restore_wait_reason(task).is_some(),
             missing_runtime: missing_runtime.as_deref(),
+            site_run_failure: self.site_run_failure(task),
         };
         let expected = Expectation {
             keeps_running: self.verdicts().has_finished_unexpectedly(task),
@@ -55,6 +56,7 @@ impl Flows {
             is_connected: true,
             is_withheld: false,
             missing_runtime: None,
+            site_run_failure: None,
         };
         Condition::of(&seen, &Expectation { keeps_running: false, is_exclusive: task.exclusive, start_ms: u64::MAX })
     }

@@ -13,6 +13,7 @@ use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use crate::outcome::Outcome;
+use longshore_wire::service::SITE_LABEL;
 use longshore_wire::task::{TaskState, TaskStatus};
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use std::collections::BTreeMap;
@@ -69,6 +70,12 @@ impl<'a> Groups<'a> {
 }
 
 impl Instance {
+    /// The label whose values are the sites of this instance's tasks.
+    pub(crate) fn site_label(&self) -> &str {
+        let target = self.running_rollout().and_then(|rollout| self.specs.get(&rollout.spec()));
+        target.and_then(|spec| spec.per.as_deref()).or(self.per.as_deref()).unwrap_or(SITE_LABEL)
+    }
+
     /// The group that a new task on this worker would belong to.
     pub fn group_of<'a>(&self, node: &'a Node) -> Option<&'a str> {
         node.group(self.per.as_ref()?)

@@ -31,6 +31,7 @@ impl Flows {
         self.adopt_tasks(worker, reported);
         self.record_lost_runs(worker, reported);
         self.record_lost_secrets(worker, reported);
+        self.record_lost_tasks(worker, reported, ctx.now_ms);
         let changes = self
             .report_filter()
             .task_changes(worker, reported, gone, ended)

@@ -65,6 +65,7 @@ impl State {
         let changed_tasks = Vec::from_iter(changes::changed_values(&before.tasks.by_instance, &tasks));
         self.track_outboxes(ctx, &before, &changed_tasks);
         self.track_incidents(ctx, &before, command, &changed_tasks);
+        self.track_sites(ctx, &before, &changed_tasks);
         let mut changes = changes::between(&before, &self.flows, &changed_tasks);
         if let (Some(who), Ok(reply)) = (who, &outcome)
             && let Some(action) = actions::audit_event(&before, command, reply)

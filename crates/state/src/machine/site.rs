@@ -22,6 +22,7 @@ impl State {
         site.flows.auth.nodes = Nodes { applied, last_revision: stamp, cluster, ring, ..Nodes::default() };
         site.flows.instances.by_name.clear();
         site.flows.tasks = Tasks::default();
+        site.flows.vacancies.by_worker.clear();
         site.outboxes.by_node.clear();
         site.incidents.by_key.clear();
         site.problems.cases.clear();

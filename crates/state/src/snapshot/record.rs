@@ -9,8 +9,10 @@ use crate::auth::tokens::Token;
 use crate::dedup::{CachedReply, Dedup};
 use crate::flows::Flows;
 use crate::flows::data::{KnownData, KnownDataKey, Location};
+use crate::flows::failed_runs::RunKey;
 use crate::flows::record::{App, AppVersion, Instance};
 use crate::flows::tasks::Task;
+use crate::flows::vacancies::{Vacancy, VacancyKey};
 use crate::incidents::{Incident, IncidentKey};
 use crate::kv::Lease;
 use crate::machine::State;
@@ -26,7 +28,7 @@ use crate::secrets::SecretVersion;
 use crate::topics::TopicRecord;
 use crate::webhooks::Webhook;
 use longshore_wire::kv::KvEntry;
-use longshore_wire::{NodeId, RequestId, ShortId, level};
+use longshore_wire::{NodeId, RequestId, ShortId, StatusMessage, level};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -97,6 +99,8 @@ pub(super) enum Record<'a> {
     Incident(IncidentKey, Incident),
     /// One case of an announced problem.
     Problem(CaseId, OpenCase),
+    Vacancy(VacancyKey, Vacancy),
+    FailedRun(RunKey, StatusMessage),
     /// A group of cached outcomes. Groups are stored oldest first.
     Outcomes {
         outcomes: Cow<'a, [(RequestId, CachedReply)]>,
@@ -113,6 +117,7 @@ impl Record<'_> {
     /// The lowest feature level at which a snapshot may hold this record.
     const fn level(&self) -> u32 {
         match self {
+            Self::Vacancy(..) | Self::FailedRun(..) => level::SITE_PROBLEMS,
             Self::Head { .. }
             | Self::Ring { .. }
             | Self::Credential(_)
@@ -190,6 +195,8 @@ pub(super) fn for_each<'a>(state: &'a State, mut push: impl FnMut(Record<'a>) ->
         .chain(tasks)
         .chain(state.flows.locations.all.values().map(|location| Record::DataLocation(Cow::Borrowed(location))))
         .chain(state.flows.locations.known.iter().map(|(key, known)| Record::KnownData(key.clone(), known.clone())))
+        .chain(state.flows.vacancies.by_worker.iter().map(|(key, it)| Record::Vacancy(key.clone(), it.clone())))
+        .chain(state.flows.failed_runs.by_place.iter().map(|(key, it)| Record::FailedRun(key.clone(), it.clone())))
         .chain(state.outboxes.by_node.iter().map(|(node, outbox)| Record::Outbox(*node, Cow::Borrowed(outbox))))
         .chain(state.queue.snapshot().map(Record::Queue))
         .chain(state.incidents.iter().map(|(key, incident)| Record::Incident(key.clone(), incident.clone())))
@@ -215,7 +222,8 @@ const fn list_fields(state: &State) {
         responses: _,
         dedup: _,
     } = state;
-    let Flows { auth: below, apps: _, instances: _, tasks: _, locations: _, secrets: _ } = below;
+    let Flows { auth: below, apps: _, instances: _, tasks: _, locations: _, secrets: _, vacancies: _, failed_runs: _ } =
+        below;
     let Auth {
         nodes: below,
         credentials: _,
@@ -301,6 +309,8 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
         }
         Record::DataLocation(location) => state.flows.locations.insert(location.into_owned()),
         Record::KnownData(key, known) => drop(state.flows.locations.known.insert(key, known)),
+        Record::Vacancy(key, vacancy) => drop(state.flows.vacancies.by_worker.insert(key, vacancy)),
+        Record::FailedRun(key, failure) => drop(state.flows.failed_runs.by_place.insert(key, failure)),
         Record::Task(task) => state.flows.tasks.insert(task.into_owned()),
         Record::Outcomes { outcomes, last } => {
             Arc::make_mut(&mut state.dedup).restore_group(outcomes.into_owned(), last);

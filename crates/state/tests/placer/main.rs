@@ -22,6 +22,7 @@ mod schedules;
 mod shares;
 mod tokens;
 mod topics;
+mod vacancies;
 
 use longshore_state::{Command, ControlNode, InstanceSpec, Outcome, Proposal, State, WorkerNode};
 use longshore_wire::resources::Resources;

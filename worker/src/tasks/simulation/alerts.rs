@@ -90,7 +90,7 @@ fn condition(world: &World, site: usize) -> Condition {
     };
     let status = worker.task(TILL).filter(|_| process.is_none()).map(|task| task.machine.status(worker.host.now));
     if worker.is_hand_run()
-        || !is_wanted(world, site)
+        || !(world.memory.shops.contains(&site) || is_wanted(world, site))
         || !world.has_all_protections(site)
         || status.is_some_and(is_excused)
     {

@@ -49,6 +49,7 @@ invariants! {
     AdoptedTaskKeepsRunning: 20,
     DownSiteIsAnnounced: 10,
     ServingSiteIsResolved: 10,
+    FailedJobIsNotResolved: 60,
     WorkerAndClusterAgree: 2,
     EveryOperationEnds: 1,
     RunningVersionIsReported: 2,

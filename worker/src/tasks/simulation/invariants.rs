@@ -30,6 +30,8 @@ pub(super) struct Memory {
     /// Whether the cluster has had an earlier feature level, whose rules protect less.
     pub(super) had_legacy_rules: bool,
     pub(super) had_restore: bool,
+    /// The sites that must have a till whatever happens to their labels and machines.
+    pub(super) shops: BTreeSet<usize>,
     pub(super) has_lost_versions: bool,
     /// Whether a rollout has started while no task of its instance was running.
     pub(super) had_idle_rollout: bool,

@@ -163,6 +163,13 @@ impl<'a> Operator<'a> {
 
     /// Replaces a site's machine, and loads the old one's data onto it.
     pub(super) fn replace_machine(&mut self, site: usize) {
+        self.install_spare(site);
+        self.set_state(site, DesiredNodeState::Ready);
+        self.save_snapshot();
+    }
+
+    /// Replaces a site's machine by one that waits on standby.
+    pub(super) fn install_spare(&mut self, site: usize) {
         let world = &mut *self.world;
         world.trace(format_args!("operator: replaces the machine of site {site}"));
         while !world.sites[site].is_powered {
@@ -182,8 +189,6 @@ impl<'a> Operator<'a> {
         world.sites[site] = Site::new(site, level, &mut world.random);
         world.sites[site].data = data;
         world.join(site, Some(old));
-        self.set_state(site, DesiredNodeState::Ready);
-        self.save_snapshot();
     }
 
     pub(super) fn save_snapshot(&mut self) {

@@ -7,11 +7,12 @@ use crate::metrics::{write_family, write_gauges};
 use longshore_api::instances::RolloutState;
 use longshore_api::tasks::TaskHealth;
 use longshore_state::queue::{Queue, TargetState};
-use longshore_state::{Instance, State, Task};
+use longshore_state::{Instance, OpenCase, State, Task};
 use longshore_wire::schedule::ScheduleStatus;
+use longshore_wire::service::SITE_LABEL;
 use longshore_wire::task::{NodeState, TaskState};
 use prometheus_client::encoding::DescriptorEncoder;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// The label for a flow instance. Prometheus reserves `instance` for the scrape target.
@@ -36,6 +37,7 @@ const TASK_STATES: [TaskState; 12] = [
 /// Writes all metrics that are derived from the replicated state.
 pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> fmt::Result {
     write_problems(encoder, state)?;
+    write_problem_cases(encoder, state)?;
     write_workers(encoder, state)?;
     write_tasks(encoder, state, now_ms)?;
     write_health(encoder, state, now_ms)?;
@@ -65,6 +67,29 @@ fn write_problems(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Re
     let series = counts.into_iter().map(|(labels, count)| (labels.map(str::to_owned), count));
     let help = "Announced problems that have not ended, counted once for each affected worker.";
     write_family(encoder, ("longshore_problems", help), ["kind", "severity", "name"], series)
+}
+
+/// Gives each worker and service a series of its own, because Alertmanager tells alerts apart only by their labels.
+fn write_problem_cases(encoder: &mut DescriptorEncoder<'_>, state: &State) -> fmt::Result {
+    // Two workers may have the same name, and a series must not occur twice.
+    let mut cases = BTreeSet::new();
+    for ((problem, worker), OpenCase { facts, .. }) in state.open_problems().iter() {
+        let severity = if problem.is_critical { "critical" } else { "warning" };
+        let name = problem.name.as_deref().unwrap_or_default();
+        let site = worker.and_then(|worker| state.nodes().node(worker)?.label(SITE_LABEL)?).unwrap_or_default();
+        let worker = facts.worker_name.as_deref().unwrap_or_default();
+        for service in facts.services.iter().map(String::as_str).chain(facts.services.is_empty().then_some("")) {
+            cases.insert([problem.kind.as_str(), severity, name, worker, site, service]);
+        }
+    }
+    let series = cases.into_iter().map(|labels| (labels.map(str::to_owned), 1));
+    let help = "An announced problem that has not ended, for each affected worker and Compose service.";
+    write_family(
+        encoder,
+        ("longshore_problem_open", help),
+        ["kind", "severity", "name", "worker", "site", "service"],
+        series,
+    )
 }
 
 /// Writes the metric that shows whether each worker is connected.

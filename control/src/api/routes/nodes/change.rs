@@ -31,12 +31,17 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
     let failed_jobs = failed_jobs(&state, node);
     let missing_data = missing_data(&api.group.state(), node);
     commit_node_update(&api, &change, addressed_roles(&state, node, &name, &change)?).await?;
-    let state = site.view(api.read_after_write().await);
-    let node = state
+    let after = site.view(api.read_after_write().await);
+    let node = after
         .nodes()
         .node(node.id)
         .ok_or_else(|| Failure::new(Code::NotFound, "the node was removed during the update"))?;
-    Ok(nodes::Node { failed_jobs, missing_data, ..api.describe_node(&state, node) })
+    Ok(with_ended_tasks(
+        nodes::Node { failed_jobs, missing_data, ..api.describe_node(&after, node) },
+        &state,
+        node,
+        &change,
+    ))
 }
 
 /// Changes the desired state and the labels of all nodes that match a selector.
@@ -57,12 +62,26 @@ pub(super) async fn update_all(
     let before = api.group.state();
     commit_node_update(&api, &change, nodes.clone()).await?;
     let after = site.view(api.read_after_write().await);
-    let describe = |node| nodes::Node {
-        failed_jobs: failed_jobs(&state, node),
-        missing_data: missing_data(&before, node),
-        ..api.describe_node(&after, node)
+    let describe = |node| {
+        let (failed_jobs, missing_data) = (failed_jobs(&state, node), missing_data(&before, node));
+        with_ended_tasks(
+            nodes::Node { failed_jobs, missing_data, ..api.describe_node(&after, node) },
+            &state,
+            node,
+            &change,
+        )
     };
     Ok(nodes.iter().filter_map(|node| after.nodes().node(*node)).map(describe).collect())
+}
+
+/// Adds the tasks that a change has ended by its labels, given the state `before` it and the changed `node`.
+fn with_ended_tasks(mut described: nodes::Node, before: &State, node: &Node, change: &NodeUpdate) -> nodes::Node {
+    let Some(old) = before.nodes().node(node.id).filter(|_| !change.labels.is_empty()) else { return described };
+    described.ended_instances = before.flows().tasks_ended_by_labels(old, node).map(|it| it.instance.clone()).collect();
+    if !described.ended_instances.is_empty() {
+        described.undo_labels = change.labels.keys().map(|name| old.set_labels.edit_for(name)).collect();
+    }
+    described
 }
 
 /// Returns what a change of labels would do to tasks.

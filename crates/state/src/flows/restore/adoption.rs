@@ -43,6 +43,7 @@ impl Flows {
             self.restored_tasks().adopting_instance(worker, status).is_some()
                 || self.restored_tasks().is_later_run(worker, status)
                 || self.resolver().has_unrecorded_secrets(worker, status)
+                || self.is_unrecorded_loss(worker, status)
         })
     }
 
