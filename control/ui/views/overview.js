@@ -2,7 +2,7 @@
 
 import { get, isSiteLimited } from "../api.js";
 import { loadStatus } from "../connection.js";
-import { formatCount, formatNumber } from "../format.js";
+import { formatCount, formatNumber, formatSource } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
 import { Heading, Note, Panel, Select, renderLive } from "../parts.js";
@@ -26,6 +26,7 @@ import { MAX_PROBLEMS, Problems, describeKind, problemsOfInstance } from "./prob
  */
 
 const MAX_GROUPS = 48;
+const MAX_TILE_VERSIONS = 3;
 const MAX_LISTED_PROBLEMS = 8;
 const MAX_LOADED_INSTANCES = 100;
 const MAX_LISTED_INSTANCES = 8;
@@ -44,7 +45,7 @@ async function loadFleet({ where, by: selectedLabel, problems }) {
   const workers = allOf(where, "role=worker");
   const loadBy = (/** @type {string} */ by) => Promise.all([
     loadStatus({ where, by, limit: problems ? MAX_PROBLEMS : MAX_LISTED_PROBLEMS }),
-    get("summary/nodes", { where: workers, by: `label:${by}`, states: true, problems: true, limit: MAX_GROUPS }),
+    get("summary/nodes", { where: workers, by: `label:${by}`, states: true, problems: true, versions: true, limit: MAX_GROUPS }),
   ]);
   // Guessing the label saves a round trip.
   const guess = selectedLabel || defaultLabel;
@@ -137,20 +138,20 @@ function sortedGroups({ status, groups }) {
   const affected = new Map(Object.entries(status.groups ?? {}));
   const others = Object.keys(groups.states ?? {}).filter((value) => !affected.has(value));
   const all = [
-    ...[...affected].map(([value, { workers, severity, problems }]) => {
+    ...[...affected].map(([value, { workers, severity, problems, services = [] }]) => {
       const tally = tallyOf(groups, value);
       // The summary may have left this group out, and then the group's tone stands for all its workers.
       const tones = Object.fromEntries(Object.keys(workers).map((state) => [state, severityTone(severity)]));
-      return { value, workers: total(tally.counts) ? tally : { counts: workers, tones }, problems, tone: severityTone(severity) };
+      return { value, workers: total(tally.counts) ? tally : { counts: workers, tones }, problems, services, tone: severityTone(severity) };
     }),
-    ...others.map((value) => ({ value, workers: tallyOf(groups, value), problems: {}, tone: "" })),
-  ].map((group) => ({ ...group, order: naturalKey(group.value) }));
+    ...others.map((value) => ({ value, workers: tallyOf(groups, value), problems: {}, services: [], tone: "" })),
+  ].map((group) => ({ ...group, versions: groups.versions?.[group.value] ?? [], order: naturalKey(group.value) }));
   const rank = (/** @type {{tone: string}} */ { tone }) => ["bad", "warn", ""].indexOf(tone);
   return all.sort((a, b) => rank(a) - rank(b) || Number(a.order > b.order) - Number(a.order < b.order)).slice(0, MAX_GROUPS);
 }
 
 /** @param {{group: ReturnType<typeof sortedGroups>[number], by: string, where?: string}} props */
-function Tile({ group: { value, workers, problems, tone }, by, where }) {
+function Tile({ group: { value, workers, problems, services, versions, tone }, by, where }) {
   const selector = hasLabel(by, value);
   const query = { where: where === selector ? where : allOf(where, selector) };
   return html`
@@ -158,10 +159,16 @@ function Tile({ group: { value, workers, problems, tone }, by, where }) {
       <a href=${link("nodes", "", query)}>
         <strong>${value === "true" ? by : value || `no ${by}`}</strong>
         <${Bar} ...${workers} /><${Legend} ...${workers} />
+        ${versions.slice(0, MAX_TILE_VERSIONS).map(({ app, version, source }) => {
+          const text = [`${app} ${version}`, formatSource(source)].filter(Boolean).join(" · ");
+          return html`<span class="tile-version" title=${text}>${text}</span>`;
+        })}
+        ${versions.length > MAX_TILE_VERSIONS && html`<span class="tile-version">and ${versions.length - MAX_TILE_VERSIONS} more</span>`}
       </a>
       ${tone && html`
         <a class="tile-problems" href=${withQuery(query)} onClick=${() => scrollTo(0, 0)}>
           ${Object.entries(problems).map(([kind, count]) => html`<${State} tone=${tone}>${describeKind(kind, count)}<//>`)}
+          ${services.map((service) => html`<span class="tile-service">${service}</span>`)}
         </a>`}
     </li>`;
 }

@@ -50,9 +50,9 @@ function problemLink({ subject, name, node, task, state }, where) {
 function dismissButton({ kind, name, message }) {
   const run = () => write("POST", "problems/ack", { kind, name }).then(() => "Dismissed.");
   return html`
-    <${Action} label="Dismiss" title="Dismiss this incident?" run=${run}>
+    <${Action} label="Dismiss" title="Dismiss this problem?" run=${run}>
       <p>${message}</p>
-      <p>This covers every site that you can see, whatever the filter. A later incident is listed again.</p>
+      <p>This covers every site that you can see, whatever the filter. If it happens again, it is listed again.</p>
     <//>`;
 }
 
