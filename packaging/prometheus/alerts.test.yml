@@ -16,6 +16,19 @@ tests:
             exp_annotations: { summary: "Critical problem task_unhealthy of web; see `longshore status`." }
   - interval: 1m
     input_series:
+      - { series: 'longshore_problems{job="longshore",instance="c1",kind="task_crashing",severity="critical",name="till"}', values: 1x9 2x60 }
+      - { series: 'longshore_problem_open{job="longshore",instance="c1",kind="task_crashing",severity="critical",name="till",worker="ulm-1",site="ulm"}', values: 1x70 }
+      - { series: 'longshore_problem_open{job="longshore",instance="c1",kind="task_crashing",severity="critical",name="till",worker="kiel-1",service="web"}', values: _x10 1x60 }
+    alert_rule_test:
+      - alertname: LongshoreProblem
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: longshore, kind: task_crashing, name: till, worker: ulm-1, site: ulm }
+            exp_annotations: { summary: "Critical problem task_crashing of till on ulm-1 in ulm; see `longshore status`." }
+          - exp_labels: { severity: critical, job: longshore, kind: task_crashing, name: till, worker: kiel-1, service: web }
+            exp_annotations: { summary: "Critical problem task_crashing of till (service web) on kiel-1; see `longshore status`." }
+  - interval: 1m
+    input_series:
       - { series: 'up{job="longshore",instance="c1"}', values: 1x9 0x60 }
       - { series: 'up{job="longshore",instance="c2"}', values: 1x70 }
     alert_rule_test:

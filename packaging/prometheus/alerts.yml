@@ -4,9 +4,12 @@ groups:
   - name: longshore
     rules:
       - alert: LongshoreProblem
-        expr: max without (instance) (longshore_problems{severity="critical"}) > 0
+        # Control nodes before 0.9.0 have only the second metric, which does not tell workers apart.
+        expr: >-
+          max without (instance) (longshore_problem_open{severity="critical"})
+          or on (job, kind, name) max without (instance) (longshore_problems{severity="critical"}) > 0
         annotations:
-          summary: "Critical problem {{ $labels.kind }}{{ with $labels.name }} of {{ . }}{{ end }}; see `longshore status`."
+          summary: "Critical problem {{ $labels.kind }}{{ with $labels.name }} of {{ . }}{{ end }}{{ with $labels.service }} (service {{ . }}){{ end }}{{ with $labels.worker }} on {{ . }}{{ end }}{{ with $labels.site }} in {{ . }}{{ end }}; see `longshore status`."
       - alert: LongshoreControlNodeDown
         expr: up{job="longshore"} == 0
         for: 2m
