@@ -73,11 +73,40 @@ fn the_command_takes_every_key_that_a_worker_imports() {
 }
 
 /// The name of a setting, the part of a container's description that has it, and the part of a service that sets it.
-fn examples() -> Vec<(&'static str, Value, Value)> {
+type Example = (&'static str, Value, Value);
+
+fn spelled_alike() -> impl Iterator<Item = Example> {
+    let examples = [
+        ("init", "Init", json!(true)),
+        ("annotations", "Annotations", json!({"a": "b"})),
+        ("cgroup", "CgroupnsMode", json!("host")),
+        ("cgroup_parent", "CgroupParent", json!("a")),
+        ("cpu_period", "CpuPeriod", json!(50_000)),
+        ("cpu_quota", "CpuQuota", json!(25_000)),
+        ("cpu_rt_period", "CpuRealtimePeriod", json!(1000)),
+        ("cpu_rt_runtime", "CpuRealtimeRuntime", json!(900)),
+        ("cpu_shares", "CpuShares", json!(512)),
+        ("cpuset", "CpusetCpus", json!("0")),
+        ("dns_opt", "DnsOptions", json!(["ndots:2"])),
+        ("ipc", "IpcMode", json!("service:db")),
+        ("mem_swappiness", "MemorySwappiness", json!(10)),
+        ("memswap_limit", "MemorySwap", json!(-1)),
+        ("network_mode", "NetworkMode", json!("service:vpn")),
+        ("oom_kill_disable", "OomKillDisable", json!(true)),
+        ("oom_score_adj", "OomScoreAdj", json!(-500)),
+        ("pid", "PidMode", json!("service:db")),
+        ("runtime", "Runtime", json!("nvidia")),
+        ("storage_opt", "StorageOpt", json!({"size": "1G"})),
+        ("userns_mode", "UsernsMode", json!("host")),
+        ("uts", "UTSMode", json!("host")),
+    ];
+    examples.into_iter().map(|(name, field, value)| (name, json!({"HostConfig": {field: value}}), json!({name: value})))
+}
+
+fn spelled_differently() -> Vec<Example> {
     let host = |name: &'static str, field: &str, described: Value, value: Value| {
         (name, json!({"HostConfig": {field: described}}), json!({name: value}))
     };
-    let same = |name, field, value: Value| host(name, field, value.clone(), value);
     let config =
         |name: &'static str, field: &str, value: Value| (name, json!({"Config": {field: value}}), json!({name: value}));
     let network = |name, endpoint: Value, attachment: Value| {
@@ -86,7 +115,6 @@ fn examples() -> Vec<(&'static str, Value, Value)> {
     let rate = json!({"device_read_bps": [{"path": "/dev/sda", "rate": "9"}]});
     let restart = json!({"HostConfig": {"RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 3}}});
     vec![
-        same("init", "Init", json!(true)),
         host("ulimits", "Ulimits", json!([{"Name": "nproc", "Hard": 9, "Soft": 9}]), json!({"nproc": 9})),
         host(
             "ulimits",
@@ -94,18 +122,8 @@ fn examples() -> Vec<(&'static str, Value, Value)> {
             json!([{"Name": "core", "Hard": 1, "Soft": 0}]),
             json!({"core": {"soft": 0, "hard": 1}}),
         ),
-        same("annotations", "Annotations", json!({"a": "b"})),
         host("blkio_config", "BlkioWeight", json!(300), json!({"weight": 300})),
         host("blkio_config", "BlkioDeviceReadBps", json!([{"Path": "/dev/sda", "Rate": 9}]), rate),
-        same("cgroup", "CgroupnsMode", json!("host")),
-        same("cgroup_parent", "CgroupParent", json!("a")),
-        same("cpu_period", "CpuPeriod", json!(50_000)),
-        same("cpu_quota", "CpuQuota", json!(25_000)),
-        same("cpu_rt_period", "CpuRealtimePeriod", json!(1000)),
-        same("cpu_rt_runtime", "CpuRealtimeRuntime", json!(900)),
-        same("cpu_shares", "CpuShares", json!(512)),
-        same("cpuset", "CpusetCpus", json!("0")),
-        same("dns_opt", "DnsOptions", json!(["ndots:2"])),
         (
             "domainname",
             json!({"Config": {"Domainname": "a"}, "NetworkSettings": {"Networks": {"a": {}}}}),
@@ -117,7 +135,6 @@ fn examples() -> Vec<(&'static str, Value, Value)> {
             json!({"healthcheck": {"interval": "1.5s"}}),
         ),
         ("healthcheck", json!({"Config": {"Healthcheck": {"Retries": 9}}}), json!({"healthcheck": {"retries": 9}})),
-        same("ipc", "IpcMode", json!("service:db")),
         network("ipv6_address", json!({"IPAMConfig": {"IPv6Address": "fd00::9"}}), json!({"ipv6_address": "FD00::9"})),
         network(
             "link_local_ips",
@@ -137,33 +154,24 @@ fn examples() -> Vec<(&'static str, Value, Value)> {
         ),
         config("mac_address", "MacAddress", json!("02:42:ac:11:65:43")),
         host("mem_reservation", "MemoryReservation", json!(1000), json!("1000")),
-        same("mem_swappiness", "MemorySwappiness", json!(10)),
-        same("memswap_limit", "MemorySwap", json!(-1)),
-        same("network_mode", "NetworkMode", json!("service:vpn")),
-        same("oom_kill_disable", "OomKillDisable", json!(true)),
-        same("oom_score_adj", "OomScoreAdj", json!(-500)),
-        same("pid", "PidMode", json!("service:db")),
         (
             "pids_limit",
             json!({"HostConfig": {"PidsLimit": 9}}),
             json!({"deploy": {"resources": {"limits": {"pids": 9}}}}),
         ),
         ("restart", restart, json!({"deploy": {"restart_policy": {"condition": "on-failure", "max_attempts": 3}}})),
-        same("runtime", "Runtime", json!("nvidia")),
         host("security_opt", "SecurityOpt", json!(["seccomp={}"]), json!(["seccomp:./profile.json"])),
         config("stdin_open", "OpenStdin", json!(true)),
-        same("storage_opt", "StorageOpt", json!({"size": "1G"})),
-        same("userns_mode", "UsernsMode", json!("host")),
-        same("uts", "UTSMode", json!("host")),
     ]
 }
 
 #[test]
 fn a_setting_is_a_difference_exactly_if_the_app_lacks_it() {
-    let is_compared = |(name, container, service): &(&str, Value, Value)| {
+    let is_compared = |(name, container, service): &Example| {
         names(container, json!({})) == [*name] && names(container, service.clone()).is_empty()
     };
-    let missed = Vec::from_iter(examples().into_iter().filter(|it| !is_compared(it)).map(|(name, ..)| name));
+    let examples = spelled_alike().chain(spelled_differently());
+    let missed = Vec::from_iter(examples.filter(|it| !is_compared(it)).map(|(name, ..)| name));
     assert_eq!(missed, [""; 0]);
 }
 
