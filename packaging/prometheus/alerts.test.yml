@@ -29,6 +29,17 @@ tests:
             exp_annotations: { summary: "Critical problem task_crashing of till (service web) on kiel-1; see `longshore status`." }
   - interval: 1m
     input_series:
+      - { series: 'longshore_problem_open{job="longshore",instance="c1",kind="task_lost",severity="critical",name="till",worker="ulm-1"}', values: 1x9 stale }
+      - { series: 'up{job="longshore",instance="c1"}', values: 1x9 0x20 1x40 }
+    alert_rule_test:
+      - alertname: LongshoreProblem
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: longshore, kind: task_lost, name: till, worker: ulm-1 }
+            exp_annotations: { summary: "Critical problem task_lost of till on ulm-1; see `longshore status`." }
+      - { alertname: LongshoreProblem, eval_time: 32m }
+  - interval: 1m
+    input_series:
       - { series: 'up{job="longshore",instance="c1"}', values: 1x9 0x60 }
       - { series: 'up{job="longshore",instance="c2"}', values: 1x70 }
     alert_rule_test:

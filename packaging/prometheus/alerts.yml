@@ -5,9 +5,11 @@ groups:
     rules:
       - alert: LongshoreProblem
         # Control nodes before 0.9.0 have only the second metric, which does not tell workers apart.
+        # While no control node can be scraped, the alerts that are firing stay, because nothing says that they are over.
         expr: >-
           max without (instance) (longshore_problem_open{severity="critical"})
           or on (job, kind, name) max without (instance) (longshore_problems{severity="critical"}) > 0
+          or max without (alertname, alertstate) (ALERTS{alertname="LongshoreProblem"}) and on (job) max by (job) (up) == 0
         annotations:
           summary: "Critical problem {{ $labels.kind }}{{ with $labels.name }} of {{ . }}{{ end }}{{ with $labels.service }} (service {{ . }}){{ end }}{{ with $labels.worker }} on {{ . }}{{ end }}{{ with $labels.site }} in {{ . }}{{ end }}; see `longshore status`."
       - alert: LongshoreControlNodeDown

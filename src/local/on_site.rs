@@ -85,7 +85,11 @@ fn print_status(status: &LocalStatus, format: Format) -> anyhow::Result<()> {
         line(format!("Data:    {}", task.data))?;
         print_containers(&task.containers, format == Format::Wide)?;
     }
-    output::line(if status.problems.is_empty() { "\nNothing needs attention." } else { "\nNeeds attention:" })?;
+    output::line(if status.problems.is_empty() {
+        "\nNothing needs attention on this machine. Only `longshore status` knows of a task that is missing here, and of its earlier runs."
+    } else {
+        "\nNeeds attention:"
+    })?;
     status.problems.iter().try_for_each(|problem| line(format!("- {problem}")))
 }
 

@@ -47,12 +47,15 @@ function problemLink({ subject, name, node, task, state }, where) {
 }
 
 /** @param {Status["problems"][number]} problem */
-function dismissButton({ kind, name, message }) {
-  const run = () => write("POST", "problems/ack", { kind, name }).then(() => "Dismissed.");
+function dismissButton({ kind, name, message, node, count }) {
+  // The instance's name would also dismiss its missing tasks in other rows, so these are dismissed by their worker.
+  const isOfWorker = kind === "task_missing";
+  if (isOfWorker && count > 1) return null;
+  const run = () => write("POST", "problems/ack", { kind, name: isOfWorker ? node : name }).then(() => "Dismissed.");
   return html`
     <${Action} label="Dismiss" title="Dismiss this problem?" run=${run}>
       <p>${message}</p>
-      <p>This covers every site that you can see, whatever the filter. If it happens again, it is listed again.</p>
+      <p>${isOfWorker ? "This covers every missing task of this worker." : "This covers every site that you can see, whatever the filter."} If it happens again, it is listed again.</p>
     <//>`;
 }
 

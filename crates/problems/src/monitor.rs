@@ -20,6 +20,7 @@ use longshore_state::{CaseId, Command, Headline, MAX_CASES_PER_COMMAND, OpenCase
 use longshore_wire::NodeId;
 use longshore_wire::level::PROBLEMS;
 use longshore_wire::level::SITE_PROBLEMS;
+use quorum::QuorumOutage;
 use services::DownServices;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -43,8 +44,7 @@ pub struct Monitor {
     /// The workers that are down for any cause that has not been announced.
     outages: HashMap<NodeId, Timers>,
     services: DownServices,
-    /// Whether the loss of the quorum that the control nodes still report has been announced.
-    has_announced_outage: bool,
+    quorum: QuorumOutage,
     /// When each problem may be announced again, and when its end may.
     next_open_ms: HashMap<Arc<ProblemId>, u64>,
     next_close_ms: HashMap<Arc<ProblemId>, u64>,
@@ -95,11 +95,7 @@ impl Monitor {
         self.next_open_ms.retain(|_, next_ms| *next_ms > now_ms);
         self.next_close_ms.retain(|_, next_ms| *next_ms > now_ms);
         let due = self.record_findings(scan, now_ms);
-        let mut commands = Vec::new();
-        let outage_ms = quorum::recent_outage_ms(&scan.inputs).filter(|outage_ms| *outage_ms >= CRITICAL_DELAY_MS);
-        if !std::mem::replace(&mut self.has_announced_outage, outage_ms.is_some()) {
-            commands.extend(outage_ms.into_iter().flat_map(quorum::announce));
-        }
+        let mut commands = Vec::from_iter(self.quorum.due_command(&scan.inputs));
         commands.extend(self.open(scan, &due, now_ms));
         let is_present = |case: &CaseId| self.cases.get(case).is_some_and(|it| it.presence == Presence::SeenAt(now_ms));
         commands.extend(self.services.forget_recovered(scan.inputs.state.open_problems(), is_present, now_ms));

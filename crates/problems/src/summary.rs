@@ -61,6 +61,10 @@ pub fn describe(state: &State, cases: &[&Finding]) -> StatusProblem {
     }
     let times = cases.iter().filter_map(|case| case.since_ms);
     let is_uniform = cases.iter().all(|case| case.list_filter == example.list_filter);
+    let mut advice = with_dismissal(&example.advice, example);
+    if example.kind == ProblemKind::TaskMissing && cases.len() > 1 {
+        advice = format!("Do for each of these workers as for the first. {advice}");
+    }
     StatusProblem {
         kind: example.kind,
         severity: example.severity,
@@ -69,7 +73,7 @@ pub fn describe(state: &State, cases: &[&Finding]) -> StatusProblem {
         message: render(&example.headline, amount, name.as_deref().unwrap_or_default()),
         name,
         detail: detail.map(|detail| shorten(detail, MAX_DETAIL_BYTES)),
-        advice: with_dismissal(&example.advice, example),
+        advice,
         node: worker.map(|worker| worker.to_string()),
         task: example.task.as_ref().filter(|id| state.flows().task(id).is_some()).map(ToString::to_string),
         state: if is_uniform { example.list_filter.clone() } else { None },

@@ -108,3 +108,9 @@ pub fn format_time(unix_ms: u64) -> String {
     const END_OF_9999: u64 = 253_402_300_799_999;
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(END_OF_9999))).to_string()
 }
+
+/// Whether `kind` equals `pattern`, or starts with it and a dot. Both `node` and `node.*` match `node.lost`.
+pub fn kind_matches(pattern: &str, kind: &str) -> bool {
+    let rest = kind.strip_prefix(pattern.strip_suffix(".*").unwrap_or(pattern));
+    pattern == "*" || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}

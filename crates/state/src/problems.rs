@@ -8,6 +8,7 @@ use imbl::OrdMap;
 use longshore_wire::NodeId;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The limit of one command, with which its event still fits into a webhook's message.
@@ -42,8 +43,8 @@ pub struct CaseFacts {
     /// For a past incident: when it happened, in Unix milliseconds.
     pub occurred_ms: Option<u64>,
     /// The services of a Compose project that are down. Another one is announced again.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub services: Vec<String>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub services: BTreeSet<String>,
 }
 
 /// The first line of a problem, without the number of its cases.
@@ -131,11 +132,14 @@ impl OpenProblems {
         let event = match command {
             ProblemCommand::Open { problem, headline, cases, event } => {
                 for (worker, facts) in cases {
-                    let case = OpenCase { headline: Arc::clone(headline), facts: facts.clone() };
-                    let old = self.cases.insert((Arc::clone(problem), *worker), case);
-                    has_changed |= old.is_none_or(|old| {
-                        (old.facts.occurred_ms, &old.facts.services) != (facts.occurred_ms, &facts.services)
-                    });
+                    let id = (Arc::clone(problem), *worker);
+                    let old = self.cases.get(&id).map(|old| &old.facts);
+                    let mut new = facts.clone();
+                    // Only `ForgetServices` takes a service out, once it has worked for a while.
+                    new.services.extend(old.iter().flat_map(|old| &old.services).cloned());
+                    has_changed |=
+                        old.is_none_or(|old| (old.occurred_ms, &old.services) != (new.occurred_ms, &new.services));
+                    self.cases.insert(id, OpenCase { headline: Arc::clone(headline), facts: new });
                 }
                 Some(event)
             }
@@ -148,7 +152,7 @@ impl OpenProblems {
             ProblemCommand::ForgetServices { problem, services } => {
                 for (worker, service) in services {
                     if let Some(case) = self.cases.get_mut(&(Arc::clone(problem), *worker)) {
-                        case.facts.services.retain(|other| other != service);
+                        case.facts.services.remove(service);
                     }
                 }
                 None

@@ -1,5 +1,6 @@
 //! Webhooks: their targets, and which events each has been sent. The leader sends the requests.
 
+use crate::event::kind_matches;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::Sealed;
 use imbl::OrdMap;
@@ -132,6 +133,14 @@ impl WebhookCommand {
 pub struct Webhooks(OrdMap<String, Webhook>);
 
 impl Webhooks {
+    /// Since when no webhook for critical problems works, in Unix milliseconds. `None` if one does, or if there is none.
+    pub fn alerts_failing_since_ms(&self) -> Option<u64> {
+        let takes_alerts =
+            |it: &&Webhook| it.kinds.is_empty() || it.kinds.iter().any(|kind| kind_matches(kind, "problem.opened"));
+        let since_ms = self.iter().filter(takes_alerts).map(|it| it.progress.failing_ms.or(it.progress.stopped_ms));
+        since_ms.collect::<Option<Vec<u64>>>()?.into_iter().max()
+    }
+
     /// Iterates over all webhooks in name order.
     pub fn iter(&self) -> impl Iterator<Item = &Webhook> {
         self.0.values()

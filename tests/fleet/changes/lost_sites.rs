@@ -46,13 +46,15 @@ fn six_ways_to_lose_a_till_reach_the_webhook() {
     fleet.run("flow start till --where kind=shop --min-ready 1s --wait", 0);
     fleet.run("flow start till --name db --where kind=shop --on 1 --per site --min-ready 1s --wait", 0);
 
-    let [snapshot, restored] = ["before.snap", "restored"].map(|name| fleet.path(name));
+    let [snapshot, key, restored] = ["before.snap", "key", "restored"].map(|name| fleet.path(name));
+    fleet.run(&format!("secret key save {}", key.display()), 0);
     fleet.run(&format!("snapshot save {}", snapshot.display()), 0);
     fleet.run("node label w5 kind=shop site=w5", 0);
     wait_running(&fleet, "till", 7);
     fleet.run(&format!("snapshot restore {} --data {}", snapshot.display(), restored.display()), 0);
     fleet.single.restart_on(&restored);
     fleet.cli = fleet.single.cli();
+    fleet.run(&format!("secret key load {}", key.display()), 0);
     wait_running(&fleet, "till", 6);
     wait_running(&fleet, "db", 6);
 
@@ -84,6 +86,21 @@ fn six_ways_to_lose_a_till_reach_the_webhook() {
     let series = r#"{kind="task_missing",severity="critical",name="till",worker="w2",site="w2",service=""} 1"#;
     assert_mentions(&String::from_utf8(metrics.body).unwrap(), &[series]);
     assert_mentions(&fleet.run("status", 1), &["`longshore node label w3 site=w3`"]);
+}
+
+#[test]
+fn each_site_whose_pinned_database_loses_its_label_is_a_problem_of_its_worker() {
+    let fleet = Fleet::start(3, "");
+    wait_feature_level(&fleet.cli);
+    for worker in ["w1", "w2", "w3"] {
+        fleet.run(&format!("node label {worker} site={worker}"), 0);
+    }
+    fleet.deploy("db", "data = 'pinned'");
+    fleet.run("flow start db --on 1 --per site --min-ready 1s --wait", 0);
+    fleet.run("node label --where name!=w3 site-", 0);
+    wait_running(&fleet, "db", 1);
+    let event = fleet.wait_event("problem.opened", |event| event.to_string().contains("instance_down"));
+    assert_mentions(&event.to_string(), &[r#""nodes":["w1","w2"]"#]);
 }
 
 #[test]

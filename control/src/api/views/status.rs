@@ -128,7 +128,7 @@ impl<'a> Viewer<'a> {
             self.scan.findings.iter().filter(|it| it.kind == ProblemKind::TaskMissing && self.sees(&it.scope));
         let keys = findings.filter_map(|finding| Some((*finding.scope.workers().first()?, finding.name.clone()?)));
         let is_named = |name: &str, (worker, instance): &VacancyKey| {
-            instance == name || nodes.node_name(*worker).eq_ignore_ascii_case(name)
+            instance == name || worker.to_string() == name || nodes.node_name(*worker).eq_ignore_ascii_case(name)
         };
         keys.filter(|key| name.is_none_or(|name| is_named(name, key))).collect()
     }

@@ -9,6 +9,7 @@ use longshore_http::convert;
 use longshore_problems::blockage;
 use longshore_state::{State, Task};
 use longshore_wire::Failure;
+use longshore_wire::condition::{Condition, OutageCause};
 use longshore_wire::deployment::{Change, Waiting};
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::{TaskState, TaskStatus};
@@ -31,6 +32,18 @@ pub(crate) fn effective_state(api: &Context, state: &State, task: &Task) -> Task
     state.flows().task_views().of(task, node_state, now_ms()).state
 }
 
+/// Explains why a task counts as down although its state looks well.
+fn recurring_fault(state: TaskState, condition: &Condition) -> Option<String> {
+    let outage = condition.outage()?;
+    match (state, outage.cause) {
+        (TaskState::Running, OutageCause::Unhealthy | OutageCause::Crashing) => {
+            Some(format!("it has been {}, and is not stable yet", outage.cause.predicate()))
+        }
+        (TaskState::Scheduled, OutageCause::RunFailed) => outage.detail.clone(),
+        _ => None,
+    }
+}
+
 /// Sorts tasks by instance and worker name.
 pub(crate) fn sorted<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> impl Iterator<Item = &'a Task> {
     let mut tasks: Vec<&Task> = tasks.collect();
@@ -42,7 +55,7 @@ pub(crate) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
     let node = state.nodes().node(task.node);
     let node_state = node.and_then(|node| api.node_state(state, node));
     let status = task.current_status();
-    let view = state.flows().task_views().of(task, node_state, now_ms());
+    let (view, condition) = state.flows().condition(task, node_state, (now_ms(), 0));
     let outdated = state.flows().resolver().outdated_secrets(task);
     let blocked = blockage::of_task(state, task, node_state, now_ms());
     let backlog = state.flows().task_views().backlog(task, node_state, now_ms());
@@ -63,7 +76,10 @@ pub(crate) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         node_state: node_state.map(convert::node_state),
         state: convert::task_state(view.state),
         since: view.since_ms,
-        reason: view.reason.or_else(|| blocked.as_ref().map(|blocked| format!("blocked: {}", blocked.cause))),
+        reason: view
+            .reason
+            .or_else(|| blocked.as_ref().map(|blocked| format!("blocked: {}", blocked.cause)))
+            .or_else(|| recurring_fault(view.state, &condition)),
         problem: None,
         waiting: waiting.map(enums::wait_reason),
         frozen: node

@@ -139,6 +139,13 @@ fn check_unplaced(inputs: &Inputs, instance: &Instance, advice: &str) -> Vec<Fin
     for node in candidates {
         by_value.entry(node.group(label)).or_default().push(node.id);
     }
+    // A site whose worker has lost its label would otherwise have no case of its own.
+    for (worker, value) in state.flows().former_workers(name) {
+        let workers = by_value.entry(value).or_default();
+        if !workers.contains(&worker) {
+            workers.push(worker);
+        }
+    }
     let groups = unplaced.groups.iter().filter_map(|group| {
         let value = Some(group.value.as_str());
         let workers = by_value.remove(&value).unwrap_or_default();

@@ -33,14 +33,16 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
 fn describe(site: &VacantSite) -> Finding {
     let (name, worker) = (site.instance, shell_word(&site.worker.name));
     let ready = || format!("Run `longshore node ready {worker}`");
+    let mut detail = None;
     let (predicate, remedy) = match &site.cause {
         VacancyCause::Drained => ("without a task during a drain", ready()),
-        VacancyCause::Standby => ("without a task, on a worker that is on standby", ready()),
+        VacancyCause::Standby => ("without a task during a standby", ready()),
         VacancyCause::Relabelled(edits) => {
             let words = Vec::from_iter(edits.iter().map(|edit| shell_word(edit))).join(" ");
             let remedy = if edits.is_empty() {
-                "Correct the worker's labels".to_owned()
+                "Correct the worker's labels or its name".to_owned()
             } else {
+                detail = Some(format!("the task needs {words}"));
                 format!("Undo it with `longshore node label {worker} {words}`")
             };
             ("without a task since a change of labels", remedy)
@@ -48,10 +50,9 @@ fn describe(site: &VacantSite) -> Finding {
         VacancyCause::Restored => {
             ("without a task since the restore", "Apply the instance, and set the worker's labels again".to_owned())
         }
-        VacancyCause::Unfit => {
-            ("without a task, on a worker that can no longer run it", format!("See why: `longshore flow show {name}`"))
-        }
+        VacancyCause::Unfit => ("without a task that can run there", format!("See why: `longshore flow show {name}`")),
     };
     let advice = format!("{remedy}. If the task should stay away: `longshore status ack task_missing {worker}`");
-    Finding::new(Kind::TaskMissing, Headline::counted(name, "site", predicate), advice)
+    let finding = Finding::new(Kind::TaskMissing, Headline::counted(name, "site", predicate), advice);
+    Finding { is_told_by_detail: true, ..finding.detail(detail) }
 }

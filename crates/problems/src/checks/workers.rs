@@ -17,8 +17,11 @@ const LAUNCH_GRACE_MS: u64 = 15_000;
 
 pub(super) fn check(inputs: &Inputs, gaps: &PlannedGaps, findings: &mut Vec<Finding>) {
     let oldest_control = inputs.state.nodes().controls().map(release_numbers).min().flatten();
+    let is_upgrading = inputs.reports().any(|(_, report)| !report.upgrading.is_empty());
     for node in inputs.state.nodes().workers() {
-        findings.extend(check_release(node, oldest_control));
+        if !is_upgrading {
+            findings.extend(check_release(node, oldest_control));
+        }
         findings.extend(check_connection(inputs, gaps, node));
         findings.extend(check_missing_data(inputs, node));
         findings.extend(check_name(inputs, node));

@@ -232,7 +232,8 @@ fn lost_quorum_is_announced_once_with_its_length() {
     leader.quorum_gap_ms = Some(29_000);
     assert_eq!(leader.run(40, when(|_| false)), []);
     leader.quorum_gap_ms = Some(135_000);
-    assert_eq!(leader.run(40, when(|_| false)), [at(0, "opened"), at(0, "resolved")]);
-    assert!(leader.last_event().text.contains("no quorum for 2m 15s"));
-    assert_eq!(leader.state.open_problems().iter().count(), 0);
+    assert_eq!(leader.run(40, when(|_| false)), [at(0, "opened")]);
+    assert!(leader.last_event().text.contains("no quorum for about 2m 15s"));
+    leader.quorum_gap_ms = None;
+    assert_eq!(leader.run(40, when(|_| false)), [at(21, "resolved")]);
 }

@@ -1,5 +1,6 @@
 //! Reads the event history in id order. An event's id is its record's `seq` plus one.
 
+use crate::event::kind_matches;
 use crate::topics::{RecordRef, Topic, Topics};
 use longshore_wire::topic::EVENTS;
 use serde::{Deserialize, Serialize};
@@ -67,12 +68,6 @@ impl Event {
     pub fn detail(&self, name: &str) -> Option<&str> {
         self.details.get(name)?.as_str()
     }
-}
-
-/// Whether `kind` equals `pattern`, or starts with it and a dot. Both `node` and `node.*` match `node.lost`.
-pub fn kind_matches(pattern: &str, kind: &str) -> bool {
-    let rest = kind.strip_prefix(pattern.strip_suffix(".*").unwrap_or(pattern));
-    pattern == "*" || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
 /// Rejects a pattern that no event kind matches, because a typo would look like a cluster without events.

@@ -31,11 +31,26 @@ pub(crate) struct Vacancy {
     pub(crate) since_ms: u64,
     /// The value of the instance's site label. Without one, the worker is its own site.
     pub(crate) site: Option<String>,
-    /// The worker's own labels and those that the cluster had set, while it had the task. `None` if a restore has lost
-    /// them together with the task.
-    pub(crate) labels: Option<(Arc<Labels>, Arc<Labels>)>,
+    /// The worker while it had the task. `None` if a restore has lost that together with the task.
+    pub(crate) worker: Option<Selectable>,
     /// When a scheduled task last succeeded there, in Unix milliseconds; 0 for any other task.
     pub(crate) success_ms: u64,
+}
+
+/// What a selector reads of a worker, apart from what never changes or changes with every upgrade.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Selectable {
+    name: String,
+    labels: Arc<Labels>,
+    set_labels: Arc<Labels>,
+    platform: Arc<Labels>,
+}
+
+impl Selectable {
+    pub(crate) fn of(worker: &Node) -> Self {
+        let Node { name, labels, set_labels, platform, .. } = worker;
+        Self { name: name.clone(), labels: labels.clone(), set_labels: set_labels.clone(), platform: platform.clone() }
+    }
 }
 
 #[derive(Debug, Clone, Default)]
@@ -46,8 +61,8 @@ pub(crate) struct Vacancies {
 impl Vacancy {
     /// The worker as it was while it had the task, if that is known.
     pub(crate) fn former(&self, worker: &Node) -> Option<Node> {
-        let (labels, set_labels) = self.labels.clone()?;
-        Some(Node { labels, set_labels, ..worker.clone() })
+        let Selectable { name, labels, set_labels, platform } = self.worker.clone()?;
+        Some(Node { name, labels, set_labels, platform, ..worker.clone() })
     }
 
     /// Whether a worker with these labels would get the site's task. `selector` is the instance's.
@@ -107,6 +122,12 @@ impl Instance {
 }
 
 impl Flows {
+    /// The workers that have lost an instance's task, each with the site for which it had that.
+    pub fn former_workers<'a>(&'a self, instance: &'a str) -> impl Iterator<Item = (NodeId, Option<&'a str>)> {
+        let vacancies = self.vacancies.by_worker.iter().filter(move |(key, _)| key.1 == instance);
+        vacancies.map(|(key, vacancy)| (key.0, vacancy.site.as_deref()))
+    }
+
     /// The tasks that end because their worker's labels change from those of `old` to those of `new`.
     pub fn tasks_ended_by_labels<'a>(&'a self, old: &'a Node, new: &'a Node) -> impl Iterator<Item = &'a Task> {
         self.tasks.on(old.id).filter(move |task| task.assigned && !task.is_done()).filter(move |task| {
@@ -124,7 +145,7 @@ impl Flows {
             let vacancy = Vacancy {
                 since_ms: now_ms,
                 site: self.grouping().task_group(&instance, task).or(instance.site_of(worker)).map(str::to_owned),
-                labels: Some((Arc::clone(&worker.labels), Arc::clone(&worker.set_labels))),
+                worker: Some(Selectable::of(worker)),
                 success_ms: task.runs.success_ms,
             };
             self.vacancies.by_worker.entry((worker.id, task.instance.clone())).or_insert(vacancy);
@@ -148,7 +169,7 @@ impl Flows {
     pub(super) fn record_lost_tasks(&mut self, worker: NodeId, reported: &[TaskStatus], now_ms: u64) {
         for status in reported {
             if self.is_unrecorded_loss(worker, status) {
-                let vacancy = Vacancy { since_ms: now_ms, site: None, labels: None, success_ms: 0 };
+                let vacancy = Vacancy { since_ms: now_ms, site: None, worker: None, success_ms: 0 };
                 self.vacancies.by_worker.insert((worker, instance_of(&status.task).to_owned()), vacancy);
             }
         }

@@ -124,7 +124,7 @@ impl TaskViews<'_> {
     }
 
     /// Why the task is blocked, if it is displayed as running. `worker` is the displayed state of its worker.
-    pub fn blockage<'b>(self, task: &'b Task, worker: Option<NodeState>, now_ms: u64) -> Option<&'b Blockage> {
+    pub fn blockage(self, task: &Task, worker: Option<NodeState>, now_ms: u64) -> Option<&Blockage> {
         let blockage = task.reported_blockage()?;
         (self.of(task, worker, now_ms).state == TaskState::Running).then_some(blockage)
     }

@@ -3,6 +3,7 @@
 use crate::events::changes::{Changed, changed_values};
 use crate::flows::Flows;
 use crate::flows::tasks::Task;
+use crate::flows::vacancies::Selectable;
 use crate::machine::State;
 use crate::outcome::ApplyContext;
 use longshore_wire::level::SITE_PROBLEMS;
@@ -19,7 +20,7 @@ impl State {
         let mut affected = BTreeSet::new();
         // By the time that the placer ends these tasks, the labels with which they ran are gone.
         for (old, new) in changed_nodes.iter().filter_map(|(old, new)| old.zip(*new)) {
-            if (&old.labels, &old.set_labels) != (&new.labels, &new.set_labels) {
+            if Selectable::of(old) != Selectable::of(new) {
                 for task in before.tasks_ended_by_labels(old, new) {
                     self.flows.record_vacancy(task, old, ctx.now_ms);
                 }

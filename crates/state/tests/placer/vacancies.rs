@@ -2,8 +2,8 @@
 
 use super::fixture::Fixture;
 use super::{id, start};
-use longshore_state::Command;
 use longshore_state::placement::VacancyCause;
+use longshore_state::{Command, WorkerNode};
 
 fn shops(sites: [&str; 3]) -> Fixture {
     let mut fixture = Fixture::new("keep");
@@ -39,6 +39,16 @@ fn a_site_is_vacant_only_once_its_last_task_is_gone() {
     assert_eq!(causes(&fixture).len(), 1);
     fixture.label(0, "kind=shop");
     assert_eq!(causes(&fixture), []);
+}
+
+#[test]
+fn a_renamed_worker_leaves_its_site_vacant() {
+    let mut fixture = Fixture::new("keep");
+    fixture.run(start("a", "all", "name=w0 || name=w1"));
+    let renamed =
+        WorkerNode { node: id(1), name: "kiel".into(), runtimes: vec!["exec".into()], ..WorkerNode::default() };
+    fixture.run(Command::RegisterWorker(renamed));
+    assert_eq!(causes(&fixture), [("kiel".to_owned(), VacancyCause::Relabelled(Vec::new()))]);
 }
 
 #[test]

@@ -65,7 +65,7 @@ impl<'a> RestoredTasks<'a> {
 
     /// The key under which runs are compared. The tasks of `--on one` replace each other, so they share the instance's
     /// key. Other tasks run concurrently, and are keyed by task id.
-    pub(crate) fn run_key<'b>(self, status: &'b TaskStatus) -> &'b str {
+    pub(crate) fn run_key(self, status: &TaskStatus) -> &str {
         let name = instance_of(&status.task);
         if self.instances.get(name).is_none_or(Instance::is_singleton) { name } else { status.task.as_str() }
     }

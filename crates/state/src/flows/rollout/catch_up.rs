@@ -64,14 +64,14 @@ pub struct CatchUps<'a> {
 
 impl<'a> CatchUps<'a> {
     /// The rollout in whose waves tasks catch up. Without one, they all do so at once.
-    pub(crate) fn missed_rollout<'b>(self, instance: &'b Instance, subject: RolloutSubject) -> Option<&'b Rollout> {
+    pub(crate) fn missed_rollout(self, instance: &Instance, subject: RolloutSubject) -> Option<&Rollout> {
         let earlier = instance.previous_rollout.as_deref().filter(|_| subject == RolloutSubject::Spec);
         let last = instance.rollout_of(subject).filter(|rollout| rollout.has_catch_up());
         last.or(earlier).filter(|_| self.nodes.level() >= CATCH_UP_WAVES)
     }
 
     /// The missed rollout, if too many of its tasks have failed. Nothing halts the replacement of an erased value.
-    pub(crate) fn halted_rollout<'b>(self, instance: &'b Instance, subject: RolloutSubject) -> Option<&'b Rollout> {
+    pub(crate) fn halted_rollout(self, instance: &Instance, subject: RolloutSubject) -> Option<&Rollout> {
         let erases = subject == RolloutSubject::Secrets
             && instance.secret_rollout.as_ref().is_some_and(|last| last.kind.erases());
         self.missed_rollout(instance, subject).filter(|it| it.failures > it.options.max_failures && !erases)

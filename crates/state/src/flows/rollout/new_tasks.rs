@@ -129,7 +129,7 @@ impl NewTasks<'_> {
     }
 
     /// The rollout whose tasks may be ahead of the instance's specification.
-    fn forward_rollout<'b>(self, instance: &'b Instance) -> Option<&'b Rollout> {
+    fn forward_rollout(self, instance: &Instance) -> Option<&Rollout> {
         let rollout =
             if self.nodes.has_legacy_rollouts() { instance.running_rollout() } else { instance.unfinished_rollout() };
         rollout.filter(|rollout| !rollout.is_rollback)
