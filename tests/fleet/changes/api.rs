@@ -164,9 +164,11 @@ fn a_task_that_crashes_after_its_rollout_is_counted_and_ranked_as_down() {
     for node in ["north", "south"] {
         fixture.single.cli().text(&["node", "label", node, "broken=no"]);
     }
-    fixture.single.cli().text(&["app", "deploy", dir.to_str().unwrap()]);
+    fixture.single.cli().text(&["app", "deploy", dir.to_str().unwrap(), "--note", "new prices"]);
     fixture.ok("POST /v1/instances/till/upgrade", "{}");
     fixture.wait_field("/upgrade/state", "complete");
+    let running = &fixture.ok("GET /v1/summary/nodes?by=label:broken&versions=true", "")["versions"]["no"][0];
+    assert_eq!((&running["version"], &running["source"]["note"]), (&json!(2), &json!("new prices")));
 
     fixture.single.cli().text(&["node", "label", "south", "broken=yes"]);
     assert_eq!(fixture.wait_field("/upgrade/not_ready", 1)["upgrade"]["ready"], 1);
