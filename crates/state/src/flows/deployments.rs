@@ -206,7 +206,7 @@ impl Task {
         self.deployment_status().is_some_and(|reported| reported.started_revision < revision)
     }
 
-    /// Like [`Flows::change_failure`], but includes a failed catch-up from which the task has recovered.
+    /// Like `Verdicts::change_failure`, but includes a failed catch-up from which the task has recovered.
     pub(crate) fn recorded_change_failure(&self) -> Option<String> {
         let version = self.version;
         let Some(change) = self.change() else {

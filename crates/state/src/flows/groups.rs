@@ -27,7 +27,7 @@ pub(crate) struct Group<'a> {
     pub(crate) tasks: Vec<&'a Task>,
     /// The data locations that have no task, in order of preference.
     pub(crate) vacant: Vec<&'a Location>,
-    /// The workers that match the selector. Only [`Flows::groups_with_workers`] lists them.
+    /// The workers that match the selector. Only [`Grouping::groups_with_workers`] lists them.
     pub(crate) workers: Vec<&'a Node>,
 }
 

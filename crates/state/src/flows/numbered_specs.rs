@@ -192,7 +192,7 @@ impl Specs<'_> {
         self.shared_workload_differs(instance, from, to) || sites(from) != sites(to)
     }
 
-    /// Like [`Flows::process_differs`], at the site of one worker.
+    /// Like [`Self::process_differs`], at the site of one worker.
     pub(crate) fn process_differs_on(self, instance: &Instance, worker: NodeId, from: u32, to: u32) -> bool {
         let site = |number| self.site_dirs.digest(instance, instance.specification(number).version, worker);
         self.shared_workload_differs(instance, from, to) || site(from) != site(to)

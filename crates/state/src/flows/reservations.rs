@@ -23,7 +23,7 @@ pub(crate) struct Reservations {
     ports: Vec<(u32, u16)>,
     /// The versions whose tasks do not run again after a failure.
     job_versions: BTreeSet<u32>,
-    /// See [`Flows::new_task_reservation`].
+    /// See [`Capacity::new_task_reservation`].
     minimum: Resources,
 }
 
@@ -60,7 +60,7 @@ impl Reservations {
 pub(crate) struct RoomCheck<'a> {
     tasks: &'a Tasks,
     needed: Resources,
-    /// See [`Flows::new_task_ports`].
+    /// See [`Capacity::new_task_ports`].
     ports: Vec<u16>,
     /// The reservations of the other instances, by name.
     others: BTreeMap<&'a str, Reservations>,

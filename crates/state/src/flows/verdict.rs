@@ -21,7 +21,7 @@ impl Verdicts<'_> {
         self.after(task, u64::MAX)
     }
 
-    /// Like [`Self::verdict`], for a task that has been in its state for `age_ms`. Only the tasks of workers before
+    /// Like [`Self::of`], for a task that has been in its state for `age_ms`. Only the tasks of workers before
     /// 0.6.0 are judged by that time.
     pub fn after(self, task: &Task, age_ms: u64) -> Verdict {
         if let Some(verdict) = task.deployment_status().and_then(|reported| reported.verdict.clone()) {

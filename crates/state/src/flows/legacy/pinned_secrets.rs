@@ -1,5 +1,5 @@
 //! Secrets below feature level 9, where each specification pins them to a revision and a new value needs a new
-//! specification. An old log must replay by these rules. [`Flows::unpin_secrets`] converts to the current ones.
+//! specification. An old log must replay by these rules. `unpin_secrets` converts to the current ones.
 
 use crate::flows::Flows;
 use crate::flows::legacy::{LegacyCommands, LegacyRules};

@@ -35,7 +35,7 @@ impl Rollout {
 }
 
 impl Instance {
-    /// A cheap test for [`Flows::frozen_version`].
+    /// A cheap test for `Rights::frozen_version`.
     pub(crate) fn may_have_frozen_tasks(&self) -> bool {
         self.rollout_defaults.freeze.is_some()
             || self.change_freeze.is_some()

@@ -40,7 +40,7 @@ impl Instances {
         self.get(name).ok_or_else(missing)
     }
 
-    /// Like [`Self::find_instance`], but fails if the instance is stopped.
+    /// Like [`Self::find`], but fails if the instance is stopped.
     pub(crate) fn find_active(&self, name: &str) -> Result<&Instance, Failure> {
         let instance = self.find(name)?;
         if instance.desired_state == DesiredInstanceState::Stopped {
