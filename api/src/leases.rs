@@ -12,7 +12,7 @@ routes! {
     /// Revokes a lease and deletes its keys.
     REVOKE: DELETE "/v1/leases/{lease}", Operate, ((), ()) -> Json<LeaseRevoked>, dedup();
     /// Renews a lease.
-    KEEP: POST "/v1/leases/{lease}/keep", Operate, ((), ()) -> Json<LeaseTtl>;
+    KEEP: POST "/v1/leases/{lease}/keep", Operate, ((), ()) -> Json<LeaseTtl>, app_socket();
 }
 
 requests! {

@@ -2,4 +2,5 @@
 
 mod cached_reads;
 mod commands;
+mod leases;
 pub(crate) mod linearizability;

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr)]
 
 mod acceptance;
+mod clients;
 mod events;
 #[path = "../harness/lib.rs"]
 mod harness;

@@ -107,6 +107,8 @@ impl Kv {
                 Ok(watch.to_reply(event))
             }
             KvRequest::Grant { ttl_ms } => self.grant(id, ttl_ms).await.map(KvReply::Granted),
+            KvRequest::Renew { lease } => self.keep_alive(lease).await.map(|ttl_ms| KvReply::Renewed { ttl_ms }),
+            KvRequest::Revoke { lease } => self.revoke(id, lease).await.map(|_| KvReply::Revoked),
             KvRequest::Txn(txn) => self.write(id, Command::Txn(txn)).await.and_then(into_kv_reply),
             write => self.write(id, Command::Kv(write)).await.and_then(into_kv_reply),
         }
@@ -127,7 +129,7 @@ impl Kv {
     ///
     /// # Errors
     /// [`Code::NotFound`] if the lease has expired or was revoked.
-    pub(crate) async fn keep_alive(&self, lease: u64) -> Result<u64, Failure> {
+    async fn keep_alive(&self, lease: u64) -> Result<u64, Failure> {
         match self.commit(None, Command::RenewLease { lease }).await? {
             Reply::Lease { ttl_ms, .. } => Ok(ttl_ms),
             _ => Err(reused_id_failure()),
@@ -190,8 +192,13 @@ impl Kv {
     /// [`Code::Forbidden`] if the worker has no such task, or the task lacks a right; otherwise as [`Kv::execute`].
     pub(crate) async fn execute_for_task(&self, worker: &Peer, operation: TaskKv) -> Result<KvResponse, Failure> {
         let TaskKv { task, fence, write, request } = operation;
+        // To tell who holds a lease, this node must have applied its grant.
+        let consistency = match request {
+            KvRequest::Renew { .. } | KvRequest::Revoke { .. } => Consistency::Linearizable,
+            _ => Consistency::Local,
+        };
         let (prefix, request, kv) = {
-            let state = self.group.state();
+            let state = self.read_state(consistency).await?;
             let caller = TaskCaller::find(&state, worker, &task, fence)?;
             let prefix = caller.key_prefix();
             let mut request = add_key_prefix(&prefix, request);
@@ -256,7 +263,7 @@ fn add_key_prefix(prefix: &str, request: KvRequest) -> KvRequest {
         KvRequest::Watch { prefix, from, consistency } => {
             KvRequest::Watch { prefix: prefixed(prefix), from, consistency }
         }
-        KvRequest::Grant { ttl_ms } => KvRequest::Grant { ttl_ms },
+        KvRequest::Grant { .. } | KvRequest::Renew { .. } | KvRequest::Revoke { .. } => request,
         KvRequest::Txn(mut txn) => {
             for compare in &mut txn.compare {
                 compare.key.insert_str(0, prefix);
@@ -293,7 +300,7 @@ fn strip_key_prefix(prefix: &str, mut reply: KvReply) -> KvReply {
             }
         }
         KvReply::Entry(None) | KvReply::Granted(_) | KvReply::Written { .. } | KvReply::Deleted { .. } => (),
-        KvReply::Appended(_) | KvReply::Committed => (),
+        KvReply::Appended(_) | KvReply::Committed | KvReply::Renewed { .. } | KvReply::Revoked => (),
     }
     reply
 }
@@ -303,7 +310,9 @@ fn check_request(request: &KvRequest) -> Result<(), Failure> {
     match request {
         KvRequest::Get { key, .. } | KvRequest::Delete { key, .. } => check_key(key),
         KvRequest::Txn(txn) => check_txn(txn),
-        KvRequest::Grant { .. } | KvRequest::Watch { .. } => Ok(()),
+        KvRequest::Grant { .. } | KvRequest::Renew { .. } | KvRequest::Revoke { .. } | KvRequest::Watch { .. } => {
+            Ok(())
+        }
         KvRequest::Put { key, value, .. } => {
             check_key(key)?;
             check_value(value.len())

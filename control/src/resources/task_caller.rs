@@ -118,7 +118,28 @@ impl<'a> TaskCaller<'a> {
                 }
             }
         }
+        if let KvRequest::Renew { lease } | KvRequest::Revoke { lease } = request {
+            self.check_lease_holder(*lease)?;
+        }
         self.site_keys().map_or(Ok(()), |keys| self.check_keys(&keys, request))
+    }
+
+    /// A task holds a lease that was granted on its worker, and has only keys that the task may write.
+    fn check_lease_holder(&self, id: u64) -> Result<(), Failure> {
+        let Some((lease, mut keys)) = self.state.lease(id) else {
+            return Err(Failure::new(Code::NotFound, format!("there is no lease {id}; it has expired or was revoked")));
+        };
+        let prefix = self.key_prefix();
+        let site_keys = self.site_keys();
+        let can_write =
+            |key: &str| key.starts_with(&prefix) && site_keys.as_ref().is_none_or(|site| site.can_write(key));
+        if lease.worker == Some(self.task.node) && keys.all(can_write) {
+            return Ok(());
+        }
+        let message = format!(
+            "the task lacks the right to lease {id}: it was not granted on this worker, or has keys that the task may not write"
+        );
+        Err(Failure::new(Code::Forbidden, message))
     }
 
     fn check_keys(&self, keys: &SiteKeys, request: &KvRequest) -> Result<(), Failure> {
@@ -135,6 +156,7 @@ impl<'a> TaskCaller<'a> {
             KvRequest::Delete { key, .. } => write(key, None),
             KvRequest::List { prefix, .. } | KvRequest::Watch { prefix, .. } if !keys.can_list(prefix) => read(prefix),
             KvRequest::List { .. } | KvRequest::Watch { .. } | KvRequest::Grant { .. } => Ok(()),
+            KvRequest::Renew { .. } | KvRequest::Revoke { .. } => Ok(()),
             KvRequest::Txn(txn) => {
                 txn.compare.iter().try_for_each(|compare| read(&compare.key))?;
                 txn.operations().try_for_each(|op| match op {

@@ -64,6 +64,8 @@ fn audit_fields(request: &KvRequest) -> Option<(&'static str, String)> {
         KvRequest::Delete { key, .. } => Some(("DELETE", key.clone())),
         KvRequest::Txn(_) => Some(("POST", "txn".to_owned())),
         KvRequest::Grant { .. } => Some(("POST", "leases".to_owned())),
+        KvRequest::Renew { lease } => Some(("POST", format!("leases/{lease}/keep"))),
+        KvRequest::Revoke { lease } => Some(("DELETE", format!("leases/{lease}"))),
         KvRequest::Watch { .. } | KvRequest::Get { .. } | KvRequest::List { .. } => None,
     }
 }

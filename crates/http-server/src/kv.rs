@@ -1,4 +1,5 @@
-//! `/v1/kv`, `/v1/kv/KEY` and `/v1/kv/txn`: translates each HTTP request into a [`KvRequest`] to a [`Store`].
+//! `/v1/kv`, `/v1/kv/KEY`, `/v1/kv/txn` and the renewal of leases: translates each HTTP request into a [`KvRequest`] to
+//! a [`Store`].
 //!
 //! Values are sent as raw bodies, and revisions and leases as headers.
 
@@ -15,9 +16,10 @@ use axum::extract::State;
 use axum::http::{HeaderName, header};
 use headers::parse_condition;
 use longshore_api::kv::{self, Encoding, Entry, KeyDeleted, KeyList, KeyWritten, KeysQuery, PutQuery};
+use longshore_api::leases::{self, LeaseTtl};
 use longshore_api::{Empty, Json, Raw, ReadQuery};
 use longshore_wire::kv::{Consistency, KvEntry, KvReply, KvRequest, MAX_LIST_ENTRIES, MAX_VALUE_BYTES, WriteId};
-use longshore_wire::{Code, Failure, RequestId};
+use longshore_wire::{Code, Failure, Outcome, RequestId};
 
 /// The response header with the revision of a key or a write.
 const REVISION: HeaderName = HeaderName::from_static(kv::REVISION);
@@ -57,7 +59,7 @@ pub(crate) fn cached_read_unsupported() -> Failure {
     Failure::new(Code::Invalid, "consistency: `cached` works only for GET /v1/kv/KEY on a task's socket")
 }
 
-/// Returns the routes for keys and transactions.
+/// Returns the routes for keys, transactions and the renewal of leases.
 pub fn routes<S: Store>(store: S) -> Routes<S> {
     Routes::new(store)
         .add(kv::LIST, list)
@@ -65,6 +67,7 @@ pub fn routes<S: Store>(store: S) -> Routes<S> {
         .add_limited(kv::PUT, MAX_VALUE_BYTES, write)
         .add(kv::DELETE, delete)
         .add_limited(kv::TXN, txn::MAX_BODY_BYTES, txn::txn)
+        .add(leases::KEEP, renew_lease)
 }
 
 /// Handles the request that reads one key.
@@ -90,24 +93,33 @@ async fn read<S: Store>(State(store): State<S>, input: Input<1, ReadQuery>) -> R
     })
 }
 
-/// Resolves the `lease` parameter: either a lease id, or a duration such as `30s` for which a new lease is granted.
-async fn resolve_lease(
-    store: &impl Store,
-    write: Option<WriteId>,
-    text: Option<String>,
-) -> Result<Option<u64>, Problem> {
-    let Some(text) = text else { return Ok(None) };
-    if let Ok(id) = text.parse() {
-        return Ok(Some(id));
-    }
+/// Grants a lease for a write whose `lease` parameter is a duration such as `30s`.
+async fn grant_lease(store: &impl Store, write: Option<WriteId>, text: &str) -> Result<u64, Problem> {
     let invalid = |reason| Problem::invalid(format!("lease: '{text}' is neither a lease id nor a duration: {reason}"));
-    let ttl_ms = longshore_input::parse_duration(&text).map_err(invalid)?.as_millis().try_into().unwrap_or(u64::MAX);
+    let ttl_ms = longshore_input::parse_duration(text).map_err(invalid)?.as_millis().try_into().unwrap_or(u64::MAX);
     // Derive the grant's id from the write's id, so that a retried write does not grant a second lease.
     let id = write.map(|write| WriteId { id: RequestId::from_u128(!write.id.as_u128()), ..write });
     match store.request(id, KvRequest::Grant { ttl_ms }).await? {
-        KvReply::Granted(lease) => Ok(Some(lease)),
+        KvReply::Granted(lease) => Ok(lease),
         other => Err(unexpected_reply(&other)),
     }
+}
+
+/// Handles the request that renews a lease.
+async fn renew_lease<S: Store>(State(store): State<S>, input: Input<1>) -> Result<LeaseTtl, Problem> {
+    let lease = parse_lease_id(&input.path[0])?;
+    match store.request(None, KvRequest::Renew { lease }).await? {
+        KvReply::Renewed { ttl_ms } => Ok(LeaseTtl { lease, ttl_ms }),
+        other => Err(unexpected_reply(&other)),
+    }
+}
+
+/// Parses the id of a lease in a request's path.
+///
+/// # Errors
+/// If it is not an integer.
+pub fn parse_lease_id(text: &str) -> Result<u64, Problem> {
+    text.parse().map_err(|_| Problem::invalid(format!("'{text}' is not a lease id (expected an integer)")))
 }
 
 /// Handles the request that writes one key, with its optional precondition and lease.
@@ -117,8 +129,18 @@ async fn write<S: Store>(
 ) -> Result<Reply<Json<KeyWritten>>, Problem> {
     let id = write_id(&parts.headers)?;
     let expect = parse_condition(&parts.headers)?;
-    let lease = resolve_lease(&store, id, query.lease).await?;
-    match store.request(id, KvRequest::Put { key: key.clone(), value: body.into(), lease, expect }).await? {
+    let existing_lease = query.lease.as_deref().and_then(|text| text.parse().ok());
+    let new_lease = match query.lease {
+        Some(duration) if existing_lease.is_none() => Some(grant_lease(&store, id, &duration).await?),
+        _ => None,
+    };
+    let lease = existing_lease.or(new_lease);
+    let reply = store.request(id, KvRequest::Put { key: key.clone(), value: body.into(), lease, expect }).await;
+    if let (Some(lease), Err(Failure { code: Code::Conflict, outcome: Outcome::NotDone, .. })) = (new_lease, &reply) {
+        // A retry gets the same conflict, so nobody will use the lease. If this fails, the lease expires.
+        let _ = store.request(None, KvRequest::Revoke { lease }).await;
+    }
+    match reply? {
         KvReply::Written { revision, created } => {
             Ok(Reply::json(&KeyWritten { key, revision, created }).header(REVISION, revision))
         }

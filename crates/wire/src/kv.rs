@@ -87,6 +87,10 @@ pub enum KvRequest {
         /// The time to live, in milliseconds.
         ttl_ms: u64,
     },
+    /// Renews a lease.
+    Renew { lease: u64 },
+    /// Revokes a lease, and deletes its keys.
+    Revoke { lease: u64 },
     /// Waits up to 10 s for keys to change.
     Watch {
         /// The key prefix; empty for all keys.
@@ -251,6 +255,10 @@ pub enum KvReply {
     Committed,
     /// Reply to `Grant`: the lease id.
     Granted(u64),
+    /// Reply to `Renew`.
+    Renewed { ttl_ms: u64 },
+    /// Reply to `Revoke`.
+    Revoked,
     /// Reply to `Watch`.
     Changes {
         /// Oldest first; may be empty.

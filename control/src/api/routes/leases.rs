@@ -1,19 +1,14 @@
-//! `/v1/leases`: grants, renews and revokes the leases that keys can be attached to.
+//! `/v1/leases`: grants, shows and revokes the leases that keys can be attached to.
 
 use crate::api::{Api, Routes};
 use longshore_api::ReadQuery;
 use longshore_api::leases::{self, Lease, LeaseDetail, LeaseRevoked, LeaseTtl, NewLease};
-use longshore_http::kv::write_id;
+use longshore_http::kv::{parse_lease_id, write_id};
 use longshore_http::{Input, Problem};
 use longshore_wire::{Code, Failure};
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes
-        .add(leases::LIST, list)
-        .add(leases::GRANT, grant)
-        .add(leases::SHOW, show)
-        .add(leases::REVOKE, revoke)
-        .add(leases::KEEP, renew)
+    routes.add(leases::LIST, list).add(leases::GRANT, grant).add(leases::SHOW, show).add(leases::REVOKE, revoke)
 }
 
 async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Lease>, Problem> {
@@ -47,16 +42,7 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<LeaseDetail, Probl
     })
 }
 
-async fn renew(api: Api, input: Input<1>) -> Result<LeaseTtl, Problem> {
-    let lease = parse_lease_id(&input.path[0])?;
-    Ok(LeaseTtl { lease, ttl_ms: api.kv.keep_alive(lease).await? })
-}
-
 async fn revoke(api: Api, input: Input<1>) -> Result<LeaseRevoked, Problem> {
     let lease = parse_lease_id(&input.path[0])?;
     Ok(LeaseRevoked { lease, keys: api.kv.revoke(write_id(&input.parts.headers)?, lease).await? })
-}
-
-fn parse_lease_id(text: &str) -> Result<u64, Problem> {
-    text.parse().map_err(|_| Problem::invalid(format!("'{text}' is not a lease id (expected an integer)")))
 }
