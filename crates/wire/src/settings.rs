@@ -362,6 +362,8 @@ impl_flat_serde! {
             topic: Option<String>,
             #[serde(default, skip_serializing_if = "is_default")]
             long_running: bool,
+            #[serde(default, skip_serializing_if = "is_default")]
+            was_long_running: bool,
         }
         settings {
             #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -281,6 +281,8 @@ pub struct TaskSpec {
     pub topic: Option<String>,
     /// Whether the instance's tasks kept running before this specification. See [`crate::verdict::Lifetime`].
     pub long_running: bool,
+    /// Whether they did so until one of them has finished, which was a long job, or a server that died.
+    pub was_long_running: bool,
     /// With `site_dir`: identifies this worker's site directory and its files, which the watch digest omits.
     pub site_digest: Option<String>,
 }
@@ -308,6 +310,7 @@ impl TaskSpec {
             partitions: BTreeMap::new(),
             topic: None,
             long_running: false,
+            was_long_running: false,
             site_digest: None,
         }
     }
@@ -335,6 +338,7 @@ impl TaskSpec {
             partitions: _,
             topic,
             long_running: _,
+            was_long_running: _,
             site_digest,
         } = self;
         // The settings include the digest of the watched files, which is then compared instead of the archive.
@@ -371,6 +375,7 @@ impl TaskSpec {
             partitions: _,
             topic,
             long_running: _,
+            was_long_running: _,
             // It comes only with `site_dir`.
             site_digest: _,
         } = self;

@@ -277,6 +277,7 @@ fn worker_message_fields_are_documented() {
         partitions: [(1, 1)].into(),
         topic: Some(String::new()),
         long_running: true,
+        was_long_running: true,
         site_digest: Some(String::new()),
     };
     assert_fields_documented("### TaskSpec", &spec);

@@ -105,6 +105,7 @@ fn rare_seeds_pass() {
     let states = [CURRENT, SAFE_CHANGES].map(|level| Cluster::bootstrap(level).state);
     for (seed, situation) in [
         (4174, "a secret changes while a task runs a version that a restore has lost"),
+        (8915, "a task exits after another one has cleared `long_running`"),
         (24_176, "a scheduled task catches up during a run"),
         (68_513, "a secret is revoked that only a lost, last good version declares"),
         (83_208, "the retry of a halted catch-up is replaced by a rollout that fails"),

@@ -100,7 +100,9 @@ impl TaskSummary {
             site_run_failure: None,
         };
         let expected = Expectation {
-            keeps_running: spec.is_some_and(|it| it.long_running && Lifetime::of(&it.settings, true) != Lifetime::Job),
+            keeps_running: spec.is_some_and(|spec| {
+                (spec.long_running || spec.was_long_running) && Lifetime::of(&spec.settings, true) != Lifetime::Job
+            }),
             is_exclusive: spec.is_some_and(|spec| spec.exclusive),
             start_ms: STARTING_GRACE_MS.saturating_add(spec.map_or(0, |spec| spec.settings.start_allowance_ms())),
         };

@@ -68,6 +68,7 @@ impl Deployments<'_> {
             partitions: task.partitions.clone(),
             topic: instance.topic.clone(),
             long_running: spec.long_running,
+            was_long_running: spec.was_long_running,
             site_digest: self.site_dirs.digest(instance, task.version, task.node),
         })
     }
