@@ -15,9 +15,9 @@ from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingTCPServer
-from urllib.parse import parse_qsl, quote
+from urllib.parse import parse_qsl
 
-from app_socket import FAILURES, Problem, request
+import longshore
 from replica import DEFAULT_CHANNEL, TOPIC, Replica
 
 MAX_BODY = 16 * 1024
@@ -32,8 +32,17 @@ FILES = {
 }
 DATA = Path(os.environ["LONGSHORE_DATA"])
 
+client = longshore.Client(timeout=SEND_TIMEOUT)
 replica = Replica(DATA / "chat.db")
 stopping = threading.Event()
+
+
+class Problem(Exception):
+    """An error response. With the outcome "unknown", the message may still appear."""
+
+    def __init__(self, status: int, detail: str, outcome: str = "not_done") -> None:
+        super().__init__(detail)
+        self.status, self.outcome = status, outcome
 
 
 def status() -> dict[str, object]:
@@ -65,7 +74,7 @@ class Handler(BaseHTTPRequestHandler):
             if self.command not in self.methods:
                 raise Problem(405, "method not allowed") if self.methods else Problem(404, "no such path")
             self.methods[self.command]()
-        except Problem as problem:
+        except (Problem, longshore.Error) as problem:
             self.reply({"error": str(problem), "outcome": problem.outcome}, problem.status)
         except sqlite3.Error as error:
             self.reply({"error": f"the local copy failed: {error}", "outcome": "not_done"}, 503)
@@ -108,15 +117,10 @@ class Handler(BaseHTTPRequestHandler):
         name, text = (sent.get("name", ""), sent.get("text")) if isinstance(sent, dict) else ("", None)
         if not (isinstance(name, str) and isinstance(text, str) and text):
             raise Problem(400, 'send {"name": "...", "text": "..."}, with some text')
-        path = f"/v1/topics/{TOPIC}/records?partition=0&key={quote(self.channel(), safe='')}"
-        try:
-            if not json.load(request("GET", "/v1/self", timeout=SEND_TIMEOUT))["connected"]:
-                raise Problem(503, "this server is not connected to the cluster; the message was not sent")
-            stored = json.load(request("POST", path, {"name": name, "text": text}, timeout=SEND_TIMEOUT))
-        except Problem:
-            raise
-        except FAILURES as error:
-            raise Problem(503, "the cluster did not confirm the message; it may still appear", "unknown") from error
+        channel, message = self.channel(), json.dumps({"name": name, "text": text}, ensure_ascii=False)
+        if not client.identity()["connected"]:
+            raise Problem(503, "this server is not connected to the cluster; the message was not sent")
+        stored = client.append(TOPIC, message, key=channel, partition=0)
         self.reply({"ok": True, "seq": stored["offset"] + 1})
 
     def stream(self) -> None:
@@ -200,7 +204,7 @@ def repeat(action: Callable[[], None]) -> None:
         try:
             action()
             last = ""
-        except (*FAILURES, sqlite3.Error) as error:
+        except (longshore.Error, OSError, sqlite3.Error) as error:
             if str(error) != last:
                 print(f"{action.__name__}: {error}", flush=True)
             last = str(error)

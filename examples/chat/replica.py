@@ -7,9 +7,8 @@ import sqlite3
 import threading
 import time
 from pathlib import Path
-from typing import Any
 
-from app_socket import Problem, pages, request
+from longshore import Client, Error, Record
 
 TOPIC = "chat"
 DEFAULT_CHANNEL = "general"
@@ -25,20 +24,22 @@ COMMIT;
 """
 
 
-def row_of(record: dict[str, Any]) -> tuple[int, str, str]:
+def row_of(record: Record) -> tuple[int, str, str]:
     """Converts a record to a row. Other records, such as from `longshore topic append`, are shown as plain text."""
+    value = record.value.decode(errors="replace")
     try:
-        sent = json.loads(record["value"])
+        sent = json.loads(value)
         name, text = str(sent["name"]), str(sent["text"])
     except (ValueError, LookupError, TypeError, RecursionError):
-        name, text = "", record["value"]
-    seq, channel = record["offset"] + 1, record["key"] or DEFAULT_CHANNEL
-    message = {"seq": seq, "time": record["time"], "channel": channel, "name": name, "text": text}
+        name, text = "", value
+    seq, channel = record.offset + 1, record.key or DEFAULT_CHANNEL
+    message = {"seq": seq, "time": record.time, "channel": channel, "name": name, "text": text}
     return seq, channel, json.dumps(message)
 
 
 class Replica:
     def __init__(self, file: Path) -> None:
+        self.client = Client(timeout=FRESH_FOR)
         # Guards the database, and signals new messages.
         self.changed = threading.Condition()
         self.db = sqlite3.connect(file, check_same_thread=False)
@@ -83,23 +84,28 @@ class Replica:
         """Discards the replica unless its last message is in the topic, which may have been restored or recreated."""
         with self.changed:
             last = self.db.execute("SELECT * FROM messages ORDER BY seq DESC LIMIT 1").fetchone()
-        if last and last[0] <= json.load(request("GET", f"/v1/topics/{TOPIC}"))["offsets"][0]["end"]:
-            records, _ = next(pages(TOPIC, f"from=0:{last[0] - 1}&limit=1"))
-            if list(map(row_of, records)) == [last]:
+        if last and last[0] <= self.client.call("GET", f"/v1/topics/{TOPIC}").json()["offsets"][0]["end"]:
+            page = next(self.client.read(TOPIC, partition=0, start=f"0:{last[0] - 1}"))
+            if list(map(row_of, page.records[:1])) == [last]:
                 return int(last[0])
         self.fresh_until = 0
         self.write("DELETE FROM messages")
         return None
 
     def follow(self) -> None:
-        """Copies records until the stream fails."""
+        """Copies records until the topic is deleted or restored."""
         try:
             offset = self.resume_offset()
-            for records, position in pages(TOPIC, f"partition=0&from={offset or 'start'}"):
+            for number, page in enumerate(self.client.read(TOPIC, partition=0, start=str(offset or "start"))):
+                for gap in page.gaps:
+                    print(f"{TOPIC} no longer has these records: {gap}", flush=True)
+                    # A restored cluster may have lost records that were copied before.
+                    if gap["reason"] == "restore" and number > 0:
+                        return
                 with self.changed:
                     with self.db:
-                        self.db.executemany("INSERT INTO messages VALUES (?, ?, ?)", map(row_of, records))
-                    self.position = position
+                        self.db.executemany("INSERT INTO messages VALUES (?, ?, ?)", map(row_of, page.records))
+                    self.position = int(page.position.split(":")[1])
                     self.changed.notify_all()
         finally:
             self.position = -1
@@ -107,12 +113,14 @@ class Replica:
     def probe(self) -> None:
         """Reads the topic's end offset from a quorum. The replica is fresh once it has caught up to that offset."""
         started = time.monotonic()
-        partition, *others = json.load(request("GET", f"/v1/topics/{TOPIC}", timeout=FRESH_FOR))["offsets"]
+        partition, *others = self.client.call("GET", f"/v1/topics/{TOPIC}").json()["offsets"]
         if others:
-            raise Problem(409, f"the topic '{TOPIC}' must have one partition, so that all messages have one order")
+            raise Error(
+                409, "conflict", f"the topic '{TOPIC}' must have one partition, so that all messages have one order"
+            )
         self.write("DELETE FROM messages WHERE seq <= ?", partition["start"])
         with self.changed:
             if not self.changed.wait_for(lambda: self.position >= partition["end"], FRESH_FOR):
                 return
             self.fresh_until = started + FRESH_FOR
-        request("POST", "/v1/ready")
+        self.client.ready()

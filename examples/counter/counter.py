@@ -7,14 +7,13 @@ nobody can say whether a write was, the next read shows it in this node's share.
 may be killed at any time, and counts exactly.
 """
 
-import http.client
 import json
 import os
 import random
-import socket
 import sys
 import time
-from urllib.parse import quote
+
+import longshore
 
 NODE = os.environ["LONGSHORE_NODE"]
 ARGS = json.loads(os.environ["LONGSHORE_ARGS"])
@@ -26,47 +25,13 @@ TIMEOUT_S = 40
 PAUSE_MIN_S = 0.2
 PAUSE_MAX_S = 5.0
 
-
-class Unavailable(Exception):
-    """No answer, or one that does not say what happened. Ask again later."""
-
-
-class AppSocket(http.client.HTTPConnection):
-    """HTTP to the worker over the task's Unix socket."""
-
-    def __init__(self):
-        super().__init__("app", timeout=TIMEOUT_S)
-
-    def connect(self):
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.sock.settimeout(self.timeout)
-        self.sock.connect(os.environ["LONGSHORE_SOCKET"])
-
-
-CONNECTION = AppSocket()
-
-
-def call(method, key, body=None, headers=None):
-    """One request: status, revision and body. Raises Unavailable when its outcome is open or it may succeed later."""
-    try:
-        CONNECTION.request(method, "/v1/kv/" + quote(key), body=body, headers=headers or {})
-        reply = CONNECTION.getresponse()
-        content = reply.read()
-    except (OSError, http.client.HTTPException) as error:
-        CONNECTION.close()
-        raise Unavailable(f"{type(error).__name__}: {error}") from error
-    if reply.status >= 500 or reply.status in (408, 429):
-        raise Unavailable(f"{reply.status} {content.decode(errors='replace')}")
-    if reply.status not in (200, 404, 409):
-        sys.exit(f"{method} {key}: {reply.status} {content.decode(errors='replace')}")
-    return reply.status, reply.headers.get("X-Longshore-Revision"), content
+CLIENT = longshore.Client(timeout=TIMEOUT_S)
 
 
 def read():
     """The counter and its revision; an absent key is a counter at 0 without revision."""
-    status, revision, content = call("GET", KEY)
-    if status == 200:
-        return json.loads(content), revision
+    if entry := CLIENT.get(KEY):
+        return json.loads(entry.value), entry.revision
     return {"value": 0, "by": {}}, None
 
 
@@ -75,9 +40,10 @@ def increment(counter, revision):
     by = dict(counter["by"])
     by[NODE] = by.get(NODE, 0) + 1
     new = {"value": counter["value"] + 1, "by": by}
-    condition = {"If-Match": revision} if revision else {"If-None-Match": "*"}
-    status, revision, _ = call("PUT", KEY, json.dumps(new), condition)
-    return (new, revision) if status == 200 else None
+    try:
+        return new, CLIENT.put(KEY, json.dumps(new), revision=revision or 0)
+    except longshore.Conflict:
+        return None
 
 
 def count():
@@ -102,7 +68,9 @@ def patiently(action):
         began = time.monotonic()
         try:
             return action()
-        except Unavailable as error:
+        except longshore.Error as error:
+            if error.code in ("invalid", "forbidden", "too_large"):
+                sys.exit(str(error))
             # What went well for a while ends the row of failures.
             pause = PAUSE_MIN_S if time.monotonic() - began > 2 * PAUSE_MAX_S else min(pause * 2, PAUSE_MAX_S)
             print(f"trying again: {error}", file=sys.stderr, flush=True)
@@ -112,7 +80,7 @@ def patiently(action):
 def main():
     print(f"counting to {GOAL} on {NODE}", flush=True)
     mine = patiently(count)
-    patiently(lambda: call("PUT", f"done/{NODE}", str(mine)))
+    patiently(lambda: CLIENT.put(f"done/{NODE}", str(mine)))
     print(f"done {mine}", flush=True)
 
 

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import signal
@@ -11,44 +10,42 @@ import sys
 import threading
 import time
 from collections import Counter
-from typing import Any
 
-from app_socket import FAILURES, pages, request
-
-Json = dict[str, Any]
+from longshore import Client, Error, Json, Record
 
 # These keep a transaction within its limits of 128 operations, 10,000 records and 1 MiB.
 BATCH_WORDS = 100
 MAX_LINE = 16_000
 WORD = re.compile(r"\w{1,200}")
 
+client = Client()
 # The partitions that this task holds, each with its fencing number.
 held: set[tuple[int, int]] = set()
 
 
-def split(records: list[Json]) -> tuple[int, list[Json]]:
+def split(records: list[Record]) -> tuple[int, list[Json]]:
     """Returns the number of lines consumed and the operation that appends their words, partitioned by word."""
     words: Counter[str] = Counter()
     taken = 0
     while taken < len(records) and len(words) < 10 * BATCH_WORDS:
         record = records[taken]
         taken += 1
-        if len(line := record["value"].lower()) > MAX_LINE:
-            print(f"skipping line {record['partition']}:{record['offset']}: over {MAX_LINE} characters", flush=True)
+        if len(line := record.value.decode(errors="replace").lower()) > MAX_LINE:
+            print(f"skipping line {record.partition}:{record.offset}: over {MAX_LINE} characters", flush=True)
         else:
             words.update(WORD.findall(line))
     output = [{"key": word, "value": str(number)} for word, number in words.items()]
     return taken, [{"append": "words", "records": output}] if output else []
 
 
-def count(records: list[Json]) -> tuple[int, list[Json]]:
+def count(records: list[Record]) -> tuple[int, list[Json]]:
     """Returns the number of records consumed and the operations that write the new totals."""
     totals: Counter[str] = Counter()
     taken = 0
     while taken < len(records) and len(totals) < BATCH_WORDS:
-        totals[f"count/{records[taken]['key']}"] += int(records[taken]["value"])
+        totals[f"count/{records[taken].key}"] += int(records[taken].value)
         taken += 1
-    for stored in json.load(request("POST", "/v1/kv/txn", {"then": [{"get": key} for key in totals]}))["results"]:
+    for stored in client.txn({"then": [{"get": key} for key in totals]})["results"]:
         totals[stored["key"]] += int(stored.get("value") or 0)
     return taken, [{"put": key, "value": str(total)} for key, total in totals.items()]
 
@@ -58,17 +55,21 @@ TOPIC, STEP = {"split": ("lines", split), "count": ("words", count)}[os.environ[
 
 def consume(partition: int, fence: int) -> None:
     """Processes a partition from the group's offset until the partition moves to another task."""
-    for records, _ in pages(TOPIC, f"partition={partition}&group={os.environ['LONGSHORE_INSTANCE']}"):
-        if (partition, fence) not in held:
+    for number, page in enumerate(client.read(TOPIC, partition=partition, group=os.environ["LONGSHORE_INSTANCE"])):
+        # A restore of the cluster may have moved the group back.
+        was_restored = number > 0 and any(gap["reason"] == "restore" for gap in page.gaps)
+        if was_restored or (partition, fence) not in held:
             return
+        for gap in page.gaps:
+            print(f"{TOPIC} no longer has these records: {gap}", flush=True)
+        records = page.records
         while records:
             taken, results = STEP(records)
-            first, last = records[0]["offset"], records[taken - 1]["offset"]
+            first, last = records[0].offset, records[taken - 1].offset
             # Results and offset are stored together. `expect` rejects a batch that an earlier attempt has stored,
-            # and the header rejects a task that has lost the partition.
+            # and the fence rejects a task that has lost the partition.
             commit = {"commit": TOPIC, "partition": partition, "expect": first, "offset": last + 1}
-            fenced = {"X-Longshore-Partition": f"{partition}:{fence}"}
-            request("POST", "/v1/kv/txn", {"then": [*results, commit]}, fenced).read()
+            client.txn({"then": [*results, commit]}, fence=(partition, fence))
             records = records[taken:]
 
 
@@ -76,24 +77,24 @@ def keep_consuming(partition: int, fence: int) -> None:
     while (partition, fence) in held:
         try:
             consume(partition, fence)
-        except FAILURES as error:
+        except Error as error:
             print(f"partition {partition}: {error}", flush=True)
         time.sleep(1)
 
 
 def follow_partitions() -> None:
     global held
-    if json.load(request("GET", "/v1/self"))["topic"] != TOPIC:
+    if client.identity()["topic"] != TOPIC:
         sys.exit(f"start this flow with --on partitions:{TOPIC}")
-    for change in (json.loads(line[5:]) for line in request("GET", "/v1/partitions") if line.startswith(b"data:")):
+    for _, change in client.events("/v1/partitions"):
         before, held = held, {(int(partition), fence) for partition, fence in change["partitions"].items()}
         for pair in held - before:
             threading.Thread(target=keep_consuming, args=pair, daemon=True).start()
         print("partitions:", *change["partitions"], flush=True)
         # There is no need to wait for a batch in flight: it is fenced.
         for partition in change["release"]:
-            request("DELETE", f"/v1/partitions/{partition}")
-        request("POST", "/v1/ready")
+            client.call("DELETE", f"/v1/partitions/{partition}")
+        client.ready()
 
 
 def crash(failure: threading.ExceptHookArgs) -> None:
@@ -107,6 +108,6 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 while True:
     try:
         follow_partitions()
-    except FAILURES as error:
+    except Error as error:
         print(f"retrying: {error}", flush=True)
     time.sleep(1)

@@ -13,7 +13,6 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from shutil import copytree
 from time import monotonic as now
 
 from harness import HERE, TIMEOUT, Cluster, wait_for
@@ -137,9 +136,10 @@ class Chat(Cluster):
         self.acknowledged = []
         self.start([self.cli] * 3)
         self.controls = list(self.nodes.values())
-        copytree(HERE / "../../examples/chat", self.dir / "chat")
+        sources = ["examples/chat", "examples/copy-client", "clients"]
+        subprocess.run(["cp", "-r", "--parents", *sources, self.dir], cwd=HERE / "../..", check=True)
         wait_for("the topic", lambda: self.json("topic create chat"))
-        self.text("app deploy chat")
+        self.text("app deploy examples/chat")
         self.text(f"flow start chat --arg host={self.subnet}.80")
         return [self.add_server({"proxy.url": links[i].url} if links else {}) for i in range(workers)]
 

@@ -106,8 +106,8 @@ def scale_and_roll(chat):
         started = now()
         for _ in range(scaled(7)):
             chat.add_server()
-        (chat.dir / "chat/web/chat.css").write_text("v2")
-        chat.text("app deploy chat")
+        (chat.dir / "examples/chat/web/chat.css").write_text("v2")
+        chat.text("app deploy examples/chat")
         chat.text("flow upgrade chat --batch 1")
         assert all(server.open("GET /chat.css").read() == b"v2" for server in chat.servers)
         with ThreadPoolExecutor(8) as pool:

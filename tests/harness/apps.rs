@@ -3,7 +3,8 @@
 use crate::harness::process::{Cli, wait_for};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Creates an app that consists of a single script.
 pub(crate) fn write(dir: &Path, app: &str, script: &str) {
@@ -17,6 +18,15 @@ pub(crate) fn write(dir: &Path, app: &str, script: &str) {
 /// Returns the directory of an example app.
 pub(crate) fn example(name: &str) -> String {
     format!("{}/examples/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
+/// Copies an example into `dir`, together with what its build command needs. Returns the copy.
+pub(crate) fn copy_example(name: &str, dir: &Path) -> PathBuf {
+    let example = format!("examples/{name}");
+    let mut copy = Command::new("cp");
+    copy.args(["-r", "--parents", &example, "examples/copy-client", "clients"]).arg(dir);
+    assert!(copy.current_dir(env!("CARGO_MANIFEST_DIR")).status().unwrap().success());
+    dir.join(example)
 }
 
 /// Waits until `key` has `value` in the key-value store.

@@ -2,17 +2,17 @@
 
 import json
 import os
-import socket
 import subprocess
 import time
-from http import HTTPStatus
-from http.client import HTTPConnection, HTTPException
-from urllib.parse import urlencode
 from uuid import UUID
+
+import longshore
 
 POLL_SECONDS = 2
 TIMEOUT_SECONDS = 10
 UNSENT = "SELECT json_build_object('id', id, 'at', at, 'item', item) FROM sales WHERE NOT sent ORDER BY at LIMIT 100"
+
+client = longshore.Client(timeout=TIMEOUT_SECONDS)
 
 
 def sql(statement: str) -> list[bytes]:
@@ -23,17 +23,7 @@ def sql(statement: str) -> list[bytes]:
 def send(sale_id: UUID, sale: bytes) -> None:
     """Returns once the sale is on the worker's disk."""
     # The request id, in the form of a ULID, makes it safe to send a sale again after a crash.
-    headers = {"X-Longshore-Request-Id": f"0{sale_id.hex[:25].upper()}"}
-    query = urlencode({"buffer": "true", "key": os.environ["LONGSHORE_NODE"]})
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(TIMEOUT_SECONDS)
-        connection.connect(os.environ["LONGSHORE_SOCKET"])
-        client = HTTPConnection("app")
-        client.sock = connection
-        client.request("POST", f"/v1/topics/sales/records?{query}", sale, headers)
-        response = client.getresponse()
-        if response.status != HTTPStatus.ACCEPTED:
-            raise HTTPException(response.read().decode(errors="replace"))
+    client.buffer("sales", sale, key=os.environ["LONGSHORE_NODE"], request_id=f"0{sale_id.hex[:25].upper()}")
 
 
 def send_new_sales() -> None:
@@ -47,5 +37,5 @@ while True:
     time.sleep(POLL_SECONDS)
     try:
         send_new_sales()
-    except (OSError, HTTPException, subprocess.SubprocessError) as error:
+    except (OSError, longshore.Error, subprocess.SubprocessError) as error:
         print(f"cannot send sales, retrying: {error}", flush=True)

@@ -2,7 +2,7 @@
 
 mod server;
 
-use crate::harness::apps::{example, wait_logs};
+use crate::harness::apps::{copy_example, wait_logs};
 use crate::harness::blackhole_proxy::start_blackhole_proxy;
 use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http::{Connection, call};
@@ -12,7 +12,6 @@ use rustix::process::Signal;
 use serde_json::Value;
 use server::{Message, Server};
 use std::collections::BTreeSet;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -170,8 +169,7 @@ impl Chat {
     /// Upgrades the app one worker at a time, and asserts that some server responds throughout.
     fn upgrade(&mut self) {
         let cli = self.cluster.cli(0);
-        let copy = self.cluster.dir.path().join("v2");
-        assert!(Command::new("cp").args(["-r", &example("chat")]).arg(&copy).status().unwrap().success());
+        let copy = copy_example("chat", self.cluster.dir.path());
         fs::write(copy.join("web/chat.css"), "v2").unwrap();
         cli.text(&["app", "deploy", copy.to_str().unwrap()]);
         let mut upgrade = cli.spawn(&["flow", "upgrade", "chat", "--batch", "1", "--timeout", "180s"]);

@@ -2,7 +2,7 @@
 
 mod outages;
 
-use crate::harness::apps::example;
+use crate::harness::apps;
 use crate::harness::blackhole_proxy::start_throttled_proxy;
 use crate::harness::process::{BINARY, Cli, Process, TaskReaper, stderr, wait_for};
 use crate::harness::secrets::{put, wait_task};
@@ -107,8 +107,7 @@ impl Site {
 /// Copies `examples/shop` into the test's directory, and returns the copy. It omits the instances of the till, of
 /// head office and of the backups, which need other machines; `services::shop` runs those.
 fn copy_example(single: &SingleNode) -> PathBuf {
-    let copy = single.dir.path().join("example");
-    assert!(Command::new("cp").args(["-r", &example("shop")]).arg(&copy).status().unwrap().success());
+    let copy = apps::copy_example("shop", single.dir.path());
     let file = copy.join("apply.toml");
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.split_once("[flows.till]").unwrap().0).unwrap();

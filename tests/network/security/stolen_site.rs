@@ -6,7 +6,7 @@
 mod messages;
 mod routes;
 
-use crate::harness::apps::{self, example};
+use crate::harness::apps;
 use crate::harness::http::{Connection, HttpResponse};
 use crate::harness::process::{BINARY, Cli, Process, stderr, wait_for};
 use crate::harness::secrets::{assert_nowhere, files_with, put, wait_task};
@@ -57,8 +57,7 @@ impl Chain {
 
     /// Applies `examples/shop` with idle processes, ports of its own, and the till on the shop's machine.
     fn apply_example(&self) {
-        let copy = self.path("example");
-        assert!(Command::new("cp").args(["-r", &example("shop")]).arg(&copy).status().unwrap().success());
+        let copy = apps::copy_example("shop", self.single.dir.path());
         let files = ["apply.toml", "shop/app.toml", "till/app.toml", "office/app.toml", "backups/app.toml"];
         for file in files.map(|name| copy.join(name)) {
             let mut text = fs::read_to_string(&file).unwrap().replace("kind=till", "kind=shop");
