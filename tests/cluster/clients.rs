@@ -1,6 +1,9 @@
-//! Runs the tests in tests/clients: the Python and JavaScript clients, and `examples/dispatcher`.
+//! The Python and JavaScript clients, `examples/dispatcher` and `examples/compose-till`. Most tests are in
+//! tests/clients.
 
-use crate::harness::process::{BINARY, stderr};
+use crate::harness::apps::{copy_example, wait_logs};
+use crate::harness::compose::Fleet;
+use crate::harness::process::{BINARY, stderr, wait_for};
 use longshore_testkit::has_executables;
 use std::path::Path;
 use std::process::Command;
@@ -41,4 +44,33 @@ fn the_clients_install_from_a_package_and_from_git() {
 #[test]
 fn the_dispatcher_example_loses_no_job_when_nodes_are_killed() {
     run("test_dispatcher");
+}
+
+#[test]
+fn the_compose_example_sells_through_a_restart_of_the_worker() {
+    if !has_executables(&["curl", "node"]) {
+        return;
+    }
+    let Some(mut fleet) = Fleet::start() else { return };
+    // The service runs this machine's Node.js, with the dynamic loader that comes with curl.
+    fleet.engine.import("node:22-alpine", &["curl"]);
+    let app = copy_example("compose-till", fleet.engine.dir.path());
+    std::fs::write(app.join("compose.override.yaml"), "services: {till: {volumes: ['/usr:/usr:ro']}}").unwrap();
+    fleet.cli.text(&["topic", "create", "sales"]);
+    fleet.cli.text(&["kv", "put", "apps/compose-till/prices/tea", "3"]);
+    fleet.engine.shell(&format!("'{BINARY}' --api {} app deploy examples/compose-till", fleet.cli.api));
+    fleet.cli.text(&["flow", "start", "compose-till", "--wait"]);
+    wait_logs(&fleet.cli, &["compose-till"], "the till is open");
+
+    let sell = "curl -sS -X POST http://127.0.0.1/tea";
+    assert_eq!(fleet.exec("till", sell), "sold tea for 3");
+    let till = fleet.process("till");
+    fleet.worker.kill();
+    fleet.worker.start(&[]);
+    assert_eq!(fleet.exec("till", sell), "sold tea for 3");
+    wait_for("both sales", || {
+        let sales = fleet.cli.text(&["topic", "read", "sales"]);
+        if sales.matches("tea").count() == 2 { Ok(()) } else { Err(sales) }
+    });
+    assert_eq!(fleet.process("till"), till);
 }
