@@ -86,8 +86,8 @@ files."conf.d/site" = "site.j2"
     worker.kill();
     worker.start(&[]);
     cli.text(&["node", "label", "w1", "site-"]);
-    wait_task(&cli, "probe", "running", "cannot restart: site.j2:2");
-    assert!(String::from_utf8_lossy(&cli.run(&["status"]).stdout).contains("cannot restart: site.j2:2"));
+    wait_task(&cli, "probe", "running", "cannot restart with the new values: site.j2:2");
+    assert!(String::from_utf8_lossy(&cli.run(&["status"]).stdout).contains("site.j2:2"));
     cli.text(&["node", "label", "w1", "site=bonn"]);
     wait_starts(&["ulm", "bonn"]);
     wait_task(&cli, "probe", "running", "");

@@ -12,6 +12,7 @@ mod preparation;
 mod reboots;
 mod stops;
 mod surprises;
+mod values;
 mod waves;
 mod windows;
 mod worker_restarts;

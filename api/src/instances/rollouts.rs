@@ -140,7 +140,10 @@ responses! {
         /// The secrets that the rollout changes, as `APP/NAME`.
         #[serde(default)]
         pub secrets: Vec<String>,
-        /// The operation that changed the secrets.
+        /// The names of the labels that the rollout changes. Its kind is `secrets` then too.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub labels: Vec<String>,
+        /// The operation that changed the secrets or labels.
         pub secret_operation: Option<SecretOperation>,
         /// The canary, until the rollout is promoted: a number of tasks, or a selector.
         pub canary: Option<String>,
@@ -198,6 +201,8 @@ enums! {
         Remove,
         /// The newest value was withdrawn, and tasks return to an older one.
         Rollback,
+        /// A worker's labels were changed.
+        Label,
     }
 }
 

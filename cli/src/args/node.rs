@@ -188,6 +188,9 @@ pub struct Label {
     /// Show which tasks would restart, end and start, without changing any label
     #[arg(long)]
     pub dry_run: bool,
+    /// Follow the waves in which tasks restart with the new labels, and fail if a wave fails
+    #[arg(long, conflicts_with = "dry_run")]
+    pub wait: bool,
     /// Select the nodes that match this selector, for example `dc=eu && !gpu`
     #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
     pub selector: Option<String>,

@@ -247,7 +247,13 @@ fn simultaneous_change<'a>(instance: &'a Instance, secrets: &Rollout) -> Option<
 fn describe_recovery(instance: &Instance, failed: &Rollout) -> String {
     let name = display_text(&instance.instance);
     if is_of_secrets(failed) {
-        let mut retry = "`longshore secret put` with the same or a corrected value tries again".to_owned();
+        let command = match (failed.secrets.is_empty(), failed.labels.is_empty()) {
+            (true, false) => "`longshore node label`",
+            (false, false) => "`longshore secret put` or `longshore node label`",
+            (_, true) => "`longshore secret put`",
+        };
+        let mut retry =
+            format!("{command} with a corrected value continues, and so does the same value once that task works");
         if let Some(other) = simultaneous_change(instance, failed) {
             let subject = progress::describe_subject(instance, other);
             retry = format!("{subject} has also changed that task, and may be the cause. {retry}");

@@ -88,11 +88,15 @@ pub(crate) fn describe_subject(instance: &Instance, rollout: &Rollout) -> String
     }
     let noun = if rollout.secrets.len() == 1 { "secret" } else { "secrets" };
     let secrets = format!("the {noun} {}", output::format_names(&rollout.secrets));
+    let noun = if rollout.labels.len() == 1 { "label" } else { "labels" };
+    let labels = format!("the {noun} {}", output::format_names(&rollout.labels));
     match rollout.secret_operation {
         Some(SecretOperation::Rollback) => format!("the rollback to an older value of {secrets}"),
         Some(SecretOperation::Revoke) => format!("the revocation of the earlier values of {secrets}"),
         Some(SecretOperation::Remove) => format!("the removal of a value of {secrets}"),
-        _ => format!("the rollout of {secrets}"),
+        _ if rollout.labels.is_empty() => format!("the rollout of {secrets}"),
+        _ if rollout.secrets.is_empty() => format!("the rollout of {labels}"),
+        _ => format!("the rollout of {secrets} and {labels}"),
     }
 }
 

@@ -32,8 +32,9 @@ export function currentRollouts({ upgrade, secret_rollout: secrets, wanted }) {
 }
 
 /** @param {Rollout} rollout Names what is rolled out, such as `version 2` or `secret shop/db`. */
-function rolloutSubject({ kind, to, secrets = [], secret_operation: operation }) {
+function rolloutSubject({ kind, to, secrets = [], labels = [], secret_operation: operation }) {
   if (kind !== "secrets") return `version ${to}`;
+  if (secrets.length === 0 && labels.length > 0) return `${labels.length === 1 ? "label" : "labels"} ${labels.join(", ")}`;
   const names = `${secrets.length === 1 ? "secret" : "secrets"} ${secrets.join(", ")}`.trim();
   if (operation === "rollback") return `an older value of ${names}`;
   return operation === "remove" ? `the removal of ${names}` : names;

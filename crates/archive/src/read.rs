@@ -1,10 +1,12 @@
 //! Reads an archive with the `tar` crate, and validates it while streaming.
 
 use crate::input::CheckedReader;
+use crate::template::FileLabels;
 use crate::{ArchiveError, Hashing, manifest, path, sniff};
 use longshore_wire::Digest;
 use longshore_wire::app::{FileEntry, HUGE_FORMAT, LINKS_FORMAT, MANIFEST_NAME, MAX_SMALL_ARCHIVE_BYTES, Manifest};
-use std::collections::HashMap;
+use longshore_wire::labels::LabelUse;
+use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Read, Write};
 use tar::{Archive, Entry, EntryType, Header};
 
@@ -35,6 +37,8 @@ pub struct Inspection {
     pub digest: Digest,
     /// Size of the archive in bytes.
     pub size: u64,
+    /// By flow with `files`: the labels that those templates read.
+    pub file_labels: BTreeMap<String, LabelUse>,
 }
 
 /// Reads and validates a whole archive without writing anything.
@@ -64,22 +68,22 @@ pub(crate) fn read<W: Write>(
 ) -> Result<Inspection, ArchiveError> {
     let head = sniff(&mut archive)?;
     let mut archive = Archive::new(CheckedReader::new(head.as_slice().chain(archive), limits.max_bytes));
-    let manifest = read_entries(&mut archive, limits, create);
+    let contents = read_entries(&mut archive, limits, create);
     let mut input = archive.into_inner();
-    let manifest = input.with_root_cause(manifest)?;
+    let (manifest, file_labels) = input.with_root_cause(contents)?;
     let (digest, size) = input.finish()?;
     // The format decides which nodes get the archive, and older ones cannot read a larger one.
     if manifest.format < HUGE_FORMAT && size > MAX_SMALL_ARCHIVE_BYTES {
         return Err(ArchiveError::TooLarge { what: "the archive".to_owned(), limit: MAX_SMALL_ARCHIVE_BYTES });
     }
-    Ok(Inspection { manifest, digest, size })
+    Ok(Inspection { manifest, digest, size, file_labels })
 }
 
 fn read_entries<W: Write>(
     archive: &mut Archive<impl Read>,
     limits: &Limits,
     mut create: impl FnMut(&FileEntry) -> Result<W, ArchiveError>,
-) -> Result<Manifest, ArchiveError> {
+) -> Result<(Manifest, BTreeMap<String, LabelUse>), ArchiveError> {
     // In raw mode the `tar` crate does not interpret pax and GNU extension headers. They may claim any size, and tar
     // implementations disagree about their meaning.
     let mut entries = archive.entries().map_err(corrupt)?.raw(true);
@@ -92,6 +96,7 @@ fn read_entries<W: Write>(
 
     let mut missing: HashMap<&str, &FileEntry> = manifest.files.iter().map(|file| (file.path.as_str(), file)).collect();
     let mut long_names = LongNames::default();
+    let mut labels = FileLabels::new(&manifest);
     for entry in entries {
         let mut entry = entry.map_err(corrupt)?;
         if manifest.format >= LINKS_FORMAT && long_names.take_from(&mut entry)? {
@@ -121,12 +126,14 @@ fn read_entries<W: Write>(
         if executable != file.executable {
             return Err(ArchiveError::ModeMismatch(path));
         }
-        copy(entry, file, create(file)?)?;
+        let source = labels.read(file, &mut entry).map_err(corrupt)?;
+        copy(source.as_slice().chain(entry), file, create(file)?)?;
     }
+    let labels = labels.by_flow;
     // Report the first missing file in manifest order, so that the error is deterministic.
     match manifest.files.iter().find(|file| missing.contains_key(file.path.as_str())) {
         Some(file) => Err(ArchiveError::MissingFile(file.path.clone())),
-        None => Ok(manifest),
+        None => Ok((manifest, labels)),
     }
 }
 
@@ -171,7 +178,7 @@ fn read_manifest(mut entry: Entry<'_, impl Read>, limits: &Limits) -> Result<(Ma
 }
 
 /// Copies an entry's content to `out`, and verifies its SHA-256 against the manifest.
-fn copy(mut entry: Entry<'_, impl Read>, file: &FileEntry, out: impl Write) -> Result<(), ArchiveError> {
+fn copy(mut entry: impl Read, file: &FileEntry, out: impl Write) -> Result<(), ArchiveError> {
     let mut out = Hashing::new(out);
     io::copy(&mut entry, &mut out).map_err(|source| ArchiveError::io(&file.path, source))?;
     let (actual, _) = out.finish();

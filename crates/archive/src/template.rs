@@ -8,6 +8,7 @@ mod check;
 mod coercion;
 mod constants;
 mod engine;
+mod file_labels;
 mod filters;
 mod older;
 mod program;
@@ -22,6 +23,8 @@ pub use older::outdated_archive_warnings;
 
 use crate::app_toml::{APP_TOML, line_of};
 use crate::service::parse_port;
+pub(crate) use file_labels::FileLabels;
+
 use engine::{Engine, Syntax};
 use longshore_wire::Labels;
 use longshore_wire::app::is_template;

@@ -1,5 +1,7 @@
 //! Predicts what a command would do to the tasks, for dry runs.
 
+mod values;
+
 use crate::command::Command;
 use crate::flows::assign::Move;
 use crate::flows::record::{DesiredInstanceState, Instance};
@@ -9,11 +11,8 @@ use crate::machine::State;
 use crate::outcome::ApplyContext;
 use crate::placement::Placer;
 use crate::rollouts::{missing_protections, unmatched_selectors, unused_options, uses_window};
-use longshore_wire::secret::split_declared;
-use longshore_wire::task::RestartPolicy;
 use longshore_wire::{Failure, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 /// The effect of a change on one instance, once all waves have run and all workers have connected.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -25,7 +24,7 @@ pub struct InstancePlan {
     pub to_version: u32,
     /// The workers whose tasks are restarted.
     pub restart: Vec<NodeId>,
-    /// The workers whose tasks are restarted if their templates use a label that changes. Only they can tell.
+    /// The workers whose tasks are restarted if their templates read a label that changes, and render differently with it.
     pub may_restart: Vec<NodeId>,
     /// The workers whose tasks are stopped and removed.
     pub end: Vec<NodeId>,
@@ -135,7 +134,8 @@ impl State {
             let staying =
                 self.flows.placed_tasks(instance).count().saturating_sub(plan.end.len() + plan.may_restart.len());
             plan.unchanged = staying.saturating_sub(plan.restart.len());
-            if named.is_some() || staged > 0 || plan.affects_tasks() {
+            let has_new_values = earlier.secret_rollout != instance.secret_rollout;
+            if named.is_some() || staged > 0 || (is_relabelling && has_new_values) || plan.affects_tasks() {
                 plans.push(plan);
             }
         }
@@ -166,7 +166,7 @@ impl State {
             for node in self.flows.tasks.of_instance(&instance.name).map(|task| task.node) {
                 settled.flows.tasks.modify(&instance.name, node, |task| {
                     task.set_spec(&target, to);
-                    task.secrets.previous.clear();
+                    task.secrets = Default::default();
                 });
             }
             settled.plan_placement(target, plan);
@@ -181,7 +181,7 @@ impl State {
     }
 
     /// Spares the tasks that are frozen in `after`, and adds those that catch up because they no longer are. The
-    /// restarts for labels are immediate ones, so it only returns the number of those that wait for the window.
+    /// restarts for labels ignore the window, so it only returns the number of those that wait for the window.
     fn plan_freeze(&self, after: &Self, instance: &Instance, is_named: bool, plan: &mut InstancePlan) -> usize {
         let Some(earlier) = self.flows.instances.get(&instance.name) else { return 0 };
         let mut staged = 0;
@@ -214,32 +214,6 @@ impl State {
         plan.warnings.extend(after.flows.site_warnings(instance, before, plan.to_version, &workers));
     }
 
-    /// Adds the tasks with templates on those of `workers` whose labels differ in `after`.
-    fn plan_rendering(&self, after: &Self, workers: &[NodeId], plan: &mut InstancePlan) {
-        let Some(instance) = self.flows.instances.get(&plan.instance) else { return };
-        let labels = |state: &Self, worker| state.nodes().node(worker).map(|node| Arc::clone(&node.set_labels));
-        for task in workers.iter().filter_map(|worker| self.flows.tasks.at(&instance.name, *worker)) {
-            let Some((_, flow)) = self.flows.apps.flow_of(instance, task.running_version()) else { continue };
-            let settings = &flow.settings;
-            let Some((old, new)) = labels(self, task.node).zip(labels(after, task.node)) else { continue };
-            let is_changed = |name: &str| old.get(name) != new.get(name);
-            let mut inline = settings.env.values().chain(settings.entry.first());
-            let may_use_labels = settings.site_pattern().is_some_and(|it| it.labels().any(is_changed))
-                || !settings.files.is_empty()
-                || inline.any(|template| may_read(template, is_changed));
-            let is_staying = task.should_run() && !task.is_done() && !plan.end.contains(&task.node);
-            if may_use_labels
-                && is_staying
-                && settings.schedule.is_none()
-                && settings.restart != RestartPolicy::Never
-                && !plan.restart.contains(&task.node)
-                && old != new
-            {
-                plan.may_restart.push(task.node);
-            }
-        }
-    }
-
     /// Adds the tasks that the placer would start and end for this instance.
     fn plan_placement(&self, instance: Instance, plan: &mut InstancePlan) {
         let mut state = self.clone();
@@ -254,69 +228,5 @@ impl State {
                 }
             }
         }
-    }
-
-    /// Adds the secret values that differ in `after`, and the restarts that they cause.
-    fn plan_secret_changes(&self, after: &Self, instance: &Instance, plan: &mut InstancePlan) {
-        let is_new_rollout =
-            self.flows.instances.get(&instance.name).is_some_and(|it| it.secret_rollout != instance.secret_rollout);
-        let mut counted = BTreeSet::from_iter(plan.restart.iter().copied());
-        let ending = BTreeSet::from_iter(plan.end.iter().copied());
-        let mut secrets = BTreeMap::<String, SecretPlan>::new();
-        for (task, node) in
-            self.flows.placed_tasks(instance).filter(|(task, node)| !task.is_done() && !ending.contains(&node.id))
-        {
-            if !is_new_rollout
-                && after.flows.task(&task.id).is_some_and(|task| after.flows.ended_jobs().is_failed(task))
-            {
-                continue;
-            }
-            let current = self.flows.resolver().secret_versions(task);
-            for declared in self.flows.apps.declared_secrets(instance, task.running_version()) {
-                let Some(target) = after.flows.resolver().final_secret(task, declared) else { continue };
-                let is_retargeted =
-                    is_new_rollout || self.flows.resolver().final_secret(task, declared) != Some(target);
-                let Some(version) = current.get(declared).filter(|version| **version != target.version) else {
-                    continue;
-                };
-                if !is_retargeted {
-                    continue;
-                }
-                let (app, name) = split_declared(&task.app, declared);
-                let secret = format!("{app}/{name}");
-                let entry = secrets.entry(secret.clone()).or_insert(SecretPlan { secret, ..SecretPlan::default() });
-                entry.tasks += 1;
-                let is_replaced = after.flows.secrets.newest(&target.secret) != Some(target)
-                    || !instance.withdrawn_secrets.is_empty();
-                entry.is_older |= target.version < *version && is_replaced;
-                if self.flows.catalog().schedule_of(task).is_none() && counted.insert(node.id) {
-                    plan.restart.push(node.id);
-                }
-            }
-        }
-        plan.secrets = secrets.into_values().collect();
-    }
-}
-
-/// Whether a template may read a label that has changed. Any use of `labels` other than `labels.NAME` may.
-fn may_read(template: &str, is_changed: impl Fn(&str) -> bool) -> bool {
-    template.split("labels").skip(1).any(|rest| {
-        let Some(rest) = rest.strip_prefix('.') else { return true };
-        let name = rest.split(|char: char| !char.is_ascii_alphanumeric() && char != '_').next().unwrap_or_default();
-        name.is_empty() || is_changed(name) || rest[name.len()..].starts_with(['(', '.', '['])
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn only_a_template_that_may_read_the_changed_label_counts() {
-        let may_read = |template| super::may_read(template, |name| name == "frozen");
-        assert!(!may_read("shop-{{ labels.site }}") && !may_read("{{ node.name }}"));
-        assert!(
-            ["{{ labels.site }} {{ labels.frozen }}", "{{ labels[args.key] }}", "{{ labels.get('a') }}"]
-                .into_iter()
-                .all(may_read)
-        );
     }
 }

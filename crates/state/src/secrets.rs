@@ -181,6 +181,13 @@ impl Secrets {
         versions.find(|secret| secret.version == version).map(Arc::as_ref)
     }
 
+    /// Looks up a version of a secret among all its entries.
+    pub(crate) fn find_any_version(&self, app: &str, name: &str, version: u64) -> Option<&SecretVersion> {
+        let from = self.entries.range((app.to_owned(), name.to_owned(), Scope::App)..);
+        let entries = from.take_while(|(key, _)| key.0 == app && key.1 == name);
+        entries.flat_map(|(_, entry)| &entry.versions).find(|secret| secret.version == version).map(Arc::as_ref)
+    }
+
     /// The entries of a secret whose selectors match a worker, and the app-wide entry.
     fn entries_for(&self, app: &str, name: &str, node: &Node) -> (Vec<&Entry>, Option<&Entry>) {
         let entry = |scope| self.entries.get(&(app.to_owned(), name.to_owned(), scope)).map(Arc::as_ref);

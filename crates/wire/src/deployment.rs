@@ -130,7 +130,10 @@ pub struct DeploymentStatus {
     /// The version of each secret that the current process has, or else that the next one gets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, u64>,
-    /// Set while the current process has older secret values than the deployment.
+    /// The labels of the active specification, if the cluster has sent any. Workers before 0.9.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::labels::deserialize_merged")]
+    pub labels: Option<crate::Labels>,
+    /// Set while the task has older secret values or labels than the deployment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets_change: Option<Change>,
     /// The version of each stored secret that [`Deployment::secrets`] has omitted, because the cluster no longer knows

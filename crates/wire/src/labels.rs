@@ -3,8 +3,12 @@
 //! Grammar: `item[=value][;key[=value]]*` separated by commas, for example `dc=eu, gpu, core;group=group1;master`.
 //! Whitespace around delimiters is ignored. An item or key without a value is a flag. Each item may appear only once.
 
+mod usage;
+
+pub use usage::LabelUse;
+
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
@@ -47,6 +51,11 @@ impl Labels {
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// The length of their text in bytes.
+    pub fn len(&self) -> usize {
+        self.0.len()
     }
 
     /// The names of all labels, without their values and `;key` parts.
@@ -113,6 +122,27 @@ impl Labels {
         Self::from_items(items)
     }
 
+    /// The text of one label with its keys, such as `core;group=a`. It is empty if the label is absent.
+    pub fn item(&self, name: &str) -> &str {
+        self.0.split(", ").find(|text| text.split(['=', ';']).next() == Some(name)).unwrap_or_default()
+    }
+
+    /// Returns a copy in which each named label has this text of [`Labels::item`].
+    pub fn with_items<'a>(&'a self, replacements: impl IntoIterator<Item = (&'a String, &'a String)>) -> Self {
+        let mut items: BTreeMap<&str, Item<'_>> = self.0.split(", ").filter_map(|item| parse_item(item).ok()).collect();
+        for (name, text) in replacements {
+            items.remove(name.as_str());
+            items.extend(parse_item(text));
+        }
+        Self::from_items(items)
+    }
+
+    /// The names of the labels that differ in `other`, or that only one of both has.
+    pub fn changed_items(&self, other: &Self) -> BTreeSet<String> {
+        let names = self.items().chain(other.items());
+        names.filter(|name| self.item(name) != other.item(name)).map(str::to_owned).collect()
+    }
+
     fn from_items(items: BTreeMap<&str, Item<'_>>) -> Self {
         let mut text = String::new();
         for (name, Item { value, keys }) in items {
@@ -149,6 +179,15 @@ impl FromStr for Labels {
         check_length(&labels.0)?;
         Ok(labels)
     }
+}
+
+/// Decodes the result of [`Labels::merged`], which may exceed [`MAX_LABELS_BYTES`].
+///
+/// # Errors
+/// If the value is no text.
+pub fn deserialize_merged<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Labels>, D::Error> {
+    let text = Option::<String>::deserialize(deserializer)?;
+    Ok(text.map(|text| Labels::from_items(text.split(", ").filter_map(|item| parse_item(item).ok()).collect())))
 }
 
 /// One parsed label, `name=value;key=value`, without its name.
@@ -201,6 +240,24 @@ impl<'de> Deserialize<'de> for Labels {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn changed_items_can_be_put_back() {
+        let [old, new] =
+            ["core;group=a, gpu, vat=19", "core;group=b, rack=7, vat=19"].map(|it| it.parse::<Labels>().unwrap());
+        let changed = old.changed_items(&new);
+        assert_eq!(Vec::from_iter(&changed), ["core", "gpu", "rack"]);
+        let previous = BTreeMap::from_iter(changed.into_iter().map(|name| (name.clone(), old.item(&name).to_owned())));
+        assert_eq!(new.with_items(&previous), old);
+    }
+
+    #[test]
+    fn merged_labels_beyond_the_limit_are_decoded() {
+        let [configured, set] =
+            ["a", "b"].map(|name| format!("{name}={}", "x".repeat(1000)).parse::<Labels>().unwrap());
+        let merged = configured.merged(&set, &[]);
+        assert_eq!(deserialize_merged(serde_json::to_value(&merged).unwrap()).unwrap(), Some(merged));
+    }
 
     #[test]
     fn parses_valid_labels_and_rejects_invalid_ones() {

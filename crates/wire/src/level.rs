@@ -73,6 +73,8 @@ pub const SITE_DIRS: u32 = 13;
 pub const UNKNOWN_STOPS: u32 = SITE_DIRS;
 /// The feature level that remembers the sites that have lost a task, and adds heartbeats and alerts for each service.
 pub const SITE_PROBLEMS: u32 = SITE_DIRS;
+/// The feature level from which labels reach a task's templates in waves, and failed values halt later commands.
+pub const VALUE_WAVES: u32 = SITE_DIRS;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = SITE_DIRS;
 

@@ -81,6 +81,12 @@ pub struct FilePermissions {
     pub gid: Option<u32>,
 }
 
+fn deserialize_labels<'de, 'a, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Cow<'a, Option<crate::Labels>>, D::Error> {
+    crate::labels::deserialize_merged(deserializer).map(Cow::Owned)
+}
+
 impl TaskSettings {
     /// The time that the flow asks for to become ready, which is added to every deadline.
     pub fn start_allowance_ms(&self) -> u64 {
@@ -398,6 +404,8 @@ impl_flat_serde! {
         own {
             #[serde(default, skip_serializing_if = "Option::is_none")]
             site_digest: Option<String>,
+            #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "deserialize_labels")]
+            labels: Option<crate::Labels>,
         }
         settings {}
     }

@@ -285,6 +285,8 @@ pub struct TaskSpec {
     pub was_long_running: bool,
     /// With `site_dir`: identifies this worker's site directory and its files, which the watch digest omits.
     pub site_digest: Option<String>,
+    /// The labels that the templates see, if they read any. Without them, the worker uses its own current ones.
+    pub labels: Option<crate::Labels>,
 }
 
 impl TaskSpec {
@@ -312,10 +314,12 @@ impl TaskSpec {
             long_running: false,
             was_long_running: false,
             site_digest: None,
+            labels: None,
         }
     }
 
-    /// Whether a process that was started for `other` also serves this specification, apart from its secret values.
+    /// Whether a process that was started for `other` also serves this specification, apart from its secret values
+    /// and labels.
     #[deny(unused_variables)]
     pub fn is_same_workload(&self, other: &Self) -> bool {
         let Self {
@@ -340,6 +344,7 @@ impl TaskSpec {
             long_running: _,
             was_long_running: _,
             site_digest,
+            labels: _,
         } = self;
         // The settings include the digest of the watched files, which is then compared instead of the archive.
         let has_same_files = (settings.watch_digest.is_some() && *site_digest == other.site_digest)
@@ -378,6 +383,8 @@ impl TaskSpec {
             was_long_running: _,
             // It comes only with `site_dir`.
             site_digest: _,
+            // Older workers are sent none.
+            labels: _,
         } = self;
         let is_outside_archive = |command: &String| is_installed(command) || is_template(command);
         settings.level().max(level::required([

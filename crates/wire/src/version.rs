@@ -1,6 +1,7 @@
 //! What is recorded with a version of an app, outside its archive, so that an unchanged app stays unchanged.
 
 use crate::data::is_default;
+use crate::labels::LabelUse;
 use crate::site_dir::SiteDigests;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +39,9 @@ pub struct VersionDetails {
     /// By flow with `site_dir`.
     #[serde(skip_serializing_if = "is_default")]
     pub sites: BTreeMap<String, SiteDigests>,
+    /// By flow with `files`: the labels that those templates read.
+    #[serde(skip_serializing_if = "is_default")]
+    pub file_labels: BTreeMap<String, LabelUse>,
 }
 
 impl VersionDetails {

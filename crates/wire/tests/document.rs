@@ -279,6 +279,7 @@ fn worker_message_fields_are_documented() {
         long_running: true,
         was_long_running: true,
         site_digest: Some(String::new()),
+        labels: Some(Default::default()),
     };
     assert_fields_documented("### TaskSpec", &spec);
     let deployment = Deployment {

@@ -19,6 +19,7 @@
 //! | [`Project`] | what becomes of a Compose project's containers, and its verdict |
 //! | [`Specs`] | which specification is active, staged or last good; [`preparation`] checks that one can start |
 //! | [`Inputs`] | whether a specification has its archive and its secrets |
+//! | [`labels`] | which labels the templates see |
 //! | [`SwitchTiming`] | whether the window is open, and the rollout wave has begun |
 //! | [`Adoption`] | how far the switch from a hand-run project has come |
 //! | [`TotalLosses`] | how many events the task has lost; [`delivery`] damps the reports of a blockage |
@@ -36,6 +37,7 @@ mod health;
 mod history;
 mod inputs;
 mod kind;
+mod labels;
 mod legacy;
 mod losses;
 mod orphan;
@@ -183,6 +185,9 @@ impl TaskMachine {
             // provide the addresses of the services that the task uses (`Services`), or has another task on the same
             // data directory (`DataInUse`).
             obstacle
+        } else if self.specs.has_new_labels() && self.specs.preparation.failure.is_none() {
+            // It has new labels, and starts with the previous ones only if it cannot with those.
+            Waiting::Preparation
         } else if self.scheduled.claim(self.spec()).is_some() {
             // A run of an exclusive schedule is due, and the cluster has yet to confirm that no other worker had it.
             Waiting::Claim
@@ -380,12 +385,6 @@ impl TaskMachine {
         let is_missing = !self.inputs.has_archive(self.spec());
         let is_desired = self.specs.staged.as_ref()?.spec.digest == self.spec().digest;
         (is_missing && !is_desired && !self.process.is_finished()).then_some(self.spec().digest)
-    }
-
-    /// Whether the reaction to a label change must wait, because the task cannot or must not be restarted for it now.
-    pub(super) fn defers_label_change(&self) -> bool {
-        let spec = self.spec();
-        spec.paused || self.specs.is_orphan() || self.process.is_outdated(spec) || !self.inputs.are_complete(spec)
     }
 
     /// Returns what must be recorded with the data, at the latest before a process starts.

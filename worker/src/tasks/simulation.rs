@@ -38,6 +38,7 @@ mod site;
 mod stops;
 mod task;
 mod trace;
+mod values;
 mod world;
 
 use cluster::Cluster;
@@ -62,7 +63,7 @@ const MAX_FAILED_SEEDS: usize = 20;
 /// The number of simulated workers in most runs, and in the others.
 const SITES: usize = 3;
 const MAX_SITES: usize = 8;
-/// One seed in this many also simulates adoptions, and another one lost sites.
+/// One seed in this many also simulates each of the scenarios that have a cluster of their own.
 const SEEDS_PER_EXTRA: u64 = 8;
 /// The wall-clock time at which each run starts.
 const START_UNIX_MS: u64 = 1_800_000_000_000;
@@ -135,6 +136,7 @@ fn simulate(seed: u64, [current, legacy]: &[State; 2], is_traced: bool) -> Cover
     let extra: fn(&mut Operator) = match seed % SEEDS_PER_EXTRA {
         0 => adoptions::run,
         1 => lost_sites::run,
+        3 => values::run,
         _ => return world.coverage,
     };
     let mut own = new_world(current, &[CURRENT], Random::new(seed), is_traced);

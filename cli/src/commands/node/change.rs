@@ -2,14 +2,15 @@
 
 use crate::args::node::{Label, Targets};
 use crate::common::Remote;
+use crate::common::failures::Failures;
+use crate::common::follow::follow;
 use crate::common::plan;
 use crate::error::{CliError, Exit};
 use crate::output::warn;
 use crate::output::{self, cell, sanitize};
-use longshore_api::instances::{self, Instance, InstancePlan, InstanceQuery};
+use longshore_api::instances::{self, Instance, InstancePlan, InstanceQuery, Rollout};
 use longshore_api::nodes::{self, LabelTarget, Node, NodeQuery, NodeSelector, NodeState, NodeUpdate, WantedState};
 use longshore_wire::Labels;
-use longshore_wire::service::SITE_LABEL;
 use longshore_wire::shell_word;
 use std::collections::BTreeMap;
 
@@ -95,7 +96,7 @@ fn print_changed(remote: &Remote, changed: &[Node], effect: &str) -> anyhow::Res
 
 /// Runs `longshore node label`: sets and removes labels on the target nodes.
 pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
-    let Label { mut words, selector, dry_run } = args;
+    let Label { mut words, selector, dry_run, wait } = args;
     let nodes = if selector.is_some() { Vec::new() } else { vec![words.remove(0)] };
     if words.is_empty() {
         return Err(CliError::usage("no labels given; for example: rack=7 gpu old-").into());
@@ -117,7 +118,9 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
         return print_label_plan(remote, &target, &update).await;
     }
     // Older control nodes cannot plan, and the update reports any other error itself.
-    let warnings = label_warnings(remote, &target, &update, &labels).await.unwrap_or_default();
+    let planned = remote.api.call(nodes::PLAN_LABELS, []).query(&target).body(&update).await;
+    let plans = if wait { planned?.plan } else { planned.map(|planned| planned.plan).unwrap_or_default() };
+    let warnings = label_warnings(remote, &plans).await.unwrap_or_default();
     let changed = update_nodes(remote, &Targets { nodes, selector }, &update).await?;
     for warning in &warnings {
         warn(Some(warning));
@@ -131,7 +134,23 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
         }
         warn_of_remaining_labels(nodes, &labels);
         Ok(())
-    })
+    })?;
+    let mut failures = Failures::default();
+    for plan in plans.iter().filter(|_| wait) {
+        failures.record(&plan.instance, wait_for_labels(remote, &plan.instance, &labels).await)?;
+    }
+    Ok(failures.report()?)
+}
+
+/// Follows the rollout of these labels in one instance, if it has one.
+async fn wait_for_labels(remote: &Remote, name: &str, labels: &BTreeMap<&str, LabelEdit<'_>>) -> anyhow::Result<()> {
+    let mut instance = remote.api.call(instances::SHOW, [name]).await?;
+    let has_label = |rollout: &Rollout| {
+        rollout.labels.iter().any(|label| labels.keys().any(|it| it.split(';').next() == Some(label)))
+    };
+    let Some(rollout) = instance.secret_rollout.clone().filter(has_label) else { return Ok(()) };
+    let since = rollout.id;
+    follow(&remote.api, &mut instance, rollout, since).await
 }
 
 /// Names the tasks that new labels have ended, with one command for the workers that the same labels bring back.
@@ -159,26 +178,20 @@ fn describe_ended_tasks(changed: &[Node]) -> Vec<String> {
     warnings
 }
 
-/// Returns warnings about the side effects of a change of labels. Must be called before the change.
-async fn label_warnings(
-    remote: &Remote,
-    target: &LabelTarget,
-    update: &NodeUpdate,
-    labels: &BTreeMap<&str, LabelEdit<'_>>,
-) -> anyhow::Result<Vec<String>> {
-    let query = InstanceQuery { brief: true, ..InstanceQuery::default() };
-    let instances = remote.api.call(instances::LIST, []).query(&query).await?;
-    let may_warn = |instance: &Instance| instance.window.is_some() || instance.per.is_some();
-    // Planning is expensive in a large cluster.
-    if !labels.contains_key(SITE_LABEL) && !instances.iter().any(may_warn) {
+/// Returns warnings about the side effects of a change of labels.
+async fn label_warnings(remote: &Remote, plans: &[InstancePlan]) -> anyhow::Result<Vec<String>> {
+    if plans.is_empty() {
         return Ok(Vec::new());
     }
+    let query = InstanceQuery { brief: true, ..InstanceQuery::default() };
+    let instances = remote.api.call(instances::LIST, []).query(&query).await?;
     let mut warnings = Vec::new();
-    for plan in remote.api.call(nodes::PLAN_LABELS, []).query(target).body(update).await?.plan {
+    for plan in plans {
         let Some(instance) = instances.iter().find(|instance| instance.instance == plan.instance) else { continue };
-        for effect in describe_side_effects(instance, &plan) {
+        for effect in describe_side_effects(instance, plan) {
             warnings.push(format!("instance {}: this {effect}", plan.instance));
         }
+        warnings.extend(plan.warnings.iter().cloned());
     }
     Ok(warnings)
 }

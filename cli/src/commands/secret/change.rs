@@ -149,13 +149,18 @@ async fn wait_for_rollout(client: &Client, name: &str, stored: &SecretStored) ->
 }
 
 /// Returns the rollout that this `put` started in an instance, or that an earlier `put` of the same value left running.
+/// A rollout that is halted by earlier failures has failed by the time of the response.
 fn find_rollout<'a>(instance: &'a Instance, stored: &SecretStored) -> Option<&'a Rollout> {
     if stored.rollouts.contains(&instance.instance) {
         // Before feature level 9, a new value is rolled out as a new specification.
         return instance.secret_rollout.as_ref().or(instance.upgrade.as_ref());
     }
     let secret = format!("{}/{}", stored.secret.app, stored.secret.name);
-    instance.secret_rollout.as_ref().filter(|last| last.state.is_in_progress() && last.secrets.contains(&secret))
+    let is_planned = stored.plan.iter().any(|plan| plan.instance == instance.instance);
+    instance
+        .secret_rollout
+        .as_ref()
+        .filter(|last| (last.state.is_in_progress() || is_planned) && last.secrets.contains(&secret))
 }
 
 /// Returns a warning if no app declares the secret, which suggests a typo. The value is already stored, so a failed

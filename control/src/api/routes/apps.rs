@@ -38,6 +38,9 @@ async fn deploy(api: Api, input: Input<0, DeployQuery, Body>) -> Result<Deployed
     if api.group.state().level() >= IMAGES {
         details.images = longshore_archive::compose::image_digests(&manifest.files);
     }
+    if api.group.state().level() >= longshore_wire::level::VALUE_WAVES {
+        details.file_labels = inspection.file_labels;
+    }
     details.sites = longshore_archive::site::digests(&manifest);
     // Below the level, a large app is rejected, so its list is not needed either.
     if api.group.state().level() >= SAFE_CHANGES || manifest.format >= LARGE_FORMAT {

@@ -22,7 +22,7 @@ longshore_http::mirror_enums! {
         Change, Reboot, ScheduledRun, NotReady, NotConnected
     }
     pub(crate) fn secret_operation(state::SecretRolloutKind) -> instances::SecretOperation {
-        Put, Revoke, Remove, Rollback
+        Put, Revoke, Remove, Rollback, Label
     }
     pub(crate) fn wanted_state(wire::task::DesiredNodeState) -> nodes::WantedState { Ready, Standby, Drained }
     pub(crate) fn target_state(state::queue::TargetState) -> queue::QueueTargetState {

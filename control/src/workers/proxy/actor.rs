@@ -224,7 +224,7 @@ impl Actor {
     fn send_labels(&mut self, state: &State, view: &ConnectionView) {
         let (Some(attached), Some(node)) = (&view.attached, state.nodes().node(self.worker())) else { return };
         let is_withheld =
-            || view.report.as_ref().is_some_and(|it| state.flows().grouping().must_withhold_labels(node.id, &it.tasks));
+            || view.report.as_ref().is_some_and(|report| state.flows().must_withhold_labels(node.id, &report.tasks));
         let is_strict = state.nodes().is_strict() && attached.level >= IDENTITY;
         let class = if is_strict { class::STRICT_LABELS } else { class::LABELS };
         let current = Some((class, Arc::clone(&node.set_labels)));

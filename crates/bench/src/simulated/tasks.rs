@@ -44,7 +44,7 @@ impl Tasks {
             WorkerCommand::Deploy(deployment) => {
                 let (old, spec) = (self.by_id.remove(&deployment.spec.task), &deployment.spec);
                 let is_same = |old: &&Task| {
-                    old.deployment.spec.digest == spec.digest && old.deployment.spec.secrets == spec.secrets
+                    old.deployment.spec.digest == spec.digest && has_same_values(&old.deployment.spec, spec)
                 };
                 let stage = old.as_ref().filter(is_same).map_or(Stage::Downloading, |old| old.stage);
                 self.by_id
@@ -112,11 +112,12 @@ impl Task {
             (Stage::Healthy, _) => (TaskState::Running, None, Verdict::Healthy),
         };
         let change = phase.map(Into::into);
-        let (change, secrets_change) = if spec.secrets == desired.secrets { (change, None) } else { (None, change) };
+        let (change, secrets_change) = if has_same_values(spec, desired) { (change, None) } else { (None, change) };
         let deployment = DeploymentStatus {
             version: spec.version,
             started_revision: spec.revision,
             secrets: spec.secrets.clone(),
+            labels: spec.labels.clone(),
             verdict: Some(verdict),
             change,
             secrets_change,
@@ -138,4 +139,8 @@ impl Task {
             delivery: None,
         }
     }
+}
+
+fn has_same_values(one: &TaskSpec, other: &TaskSpec) -> bool {
+    (&one.secrets, &one.labels) == (&other.secrets, &other.labels)
 }

@@ -13,7 +13,7 @@ use longshore_wire::NodeId;
 use longshore_wire::level::INCIDENTS;
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::verdict::Verdict;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 /// How long a new instance may wait for the placer.
@@ -188,7 +188,9 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, subject:
     let title = format!("{name}: {subject}");
     let is_latest = instance.latest_rollout().is_some_and(|latest| latest.revision == rollout.revision);
     let finding = if rollout.state == RolloutState::Failed {
-        let advice = if is_latest {
+        let advice = if is_latest && state.flows().has_failed_labels(instance) {
+            "Correct the label with `longshore node label`, or fix the cause and set it again".to_owned()
+        } else if is_latest {
             format!("Fix the cause and repeat the change, or run `longshore flow rollback {name}`")
         } else {
             // A rollback would undo the later change.
@@ -276,13 +278,17 @@ pub(super) fn overdue_predicate(limit_ms: u64) -> String {
 }
 
 fn describe_secret_rollout(rollout: &SecretRollout) -> String {
-    let names: Vec<&str> = rollout.secrets.iter().map(String::as_str).collect();
+    let list = |noun: &str, names: &BTreeSet<String>| {
+        let plural = if names.len() == 1 { "" } else { "s" };
+        (!names.is_empty()).then(|| format!("{noun}{plural} {}", Vec::from_iter(names.iter().cloned()).join(", ")))
+    };
+    let values = Vec::from_iter(list("secret", &rollout.secrets).into_iter().chain(list("label", &rollout.labels)));
     let operation = match rollout.kind {
         SecretRolloutKind::Rollback => "an older value of ",
         SecretRolloutKind::Remove => "the removal of ",
-        SecretRolloutKind::Put | SecretRolloutKind::Revoke => "",
+        SecretRolloutKind::Put | SecretRolloutKind::Revoke | SecretRolloutKind::Label => "",
     };
-    format!("the rollout of {operation}{} {}", if names.len() == 1 { "secret" } else { "secrets" }, names.join(", "))
+    format!("the rollout of {operation}{}", values.join(" and "))
 }
 
 fn check_losses(instance: &Instance, worker: Option<NodeId>, losses: &LossHistory) -> Option<Finding> {

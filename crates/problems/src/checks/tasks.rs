@@ -188,6 +188,7 @@ fn check_secrets(state: &State, instance: &Instance, task: &Task, findings: &mut
         findings.push(finding.critical_if(task.state() != TaskState::Running).detail(reason));
     }
     let running = instance.secret_rollout.as_ref().filter(|secrets| secrets.rollout.state == RolloutState::Running);
+    check_labels(state, task, running.is_some(), findings);
     for outdated in state.flows().resolver().outdated_secrets(task) {
         let secret = outdated.newest.qualified();
         let advice = if outdated.is_withdrawn {
@@ -199,5 +200,38 @@ fn check_secrets(state: &State, instance: &Instance, task: &Task, findings: &mut
         };
         let predicate = format!("with an older value of secret {secret}");
         findings.push(Finding::for_task(Kind::SecretOutdated, task, &predicate, advice).listed_as("outdated"));
+    }
+}
+
+fn check_labels(state: &State, task: &Task, is_rolling_out: bool, findings: &mut Vec<Finding>) {
+    let edits = Vec::from_iter(task.lost_label_edits().iter().map(|edit| longshore_wire::shell_word(edit)));
+    if !edits.is_empty() {
+        let worker = longshore_wire::shell_word(&state.nodes().node_name(task.node));
+        let advice = format!("Set them again: `longshore node label {worker} {}`", edits.join(" "));
+        findings.push(Finding::for_task(
+            Kind::TaskImpaired,
+            task,
+            "with newer labels than the restored cluster",
+            advice,
+        ));
+    }
+    let change = task.deployment_status().and_then(|reported| reported.secrets_change.as_ref());
+    let failure = change.filter(|change| change.phase.is_failure()).and_then(|change| change.reason.as_ref());
+    if is_rolling_out || !task.should_run() {
+        return;
+    }
+    let advice = format!("See what it waits for: `longshore task show {}`", task.id);
+    for name in task.outdated_labels() {
+        findings.push(Finding::for_task(
+            Kind::TaskImpaired,
+            task,
+            &format!("with an older value of label {name}"),
+            &advice,
+        ));
+    }
+    if let Some(reason) = failure.filter(|_| state.flows().resolver().has_rejected_labels(task)) {
+        let advice = "Correct the label with `longshore node label`";
+        let finding = Finding::for_task(Kind::TaskImpaired, task, "unable to use its new labels", advice);
+        findings.push(finding.detail(reason.to_string()));
     }
 }

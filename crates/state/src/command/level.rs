@@ -108,7 +108,8 @@ impl Command {
             }
             Self::InstallApp { manifest, digest: _, size: _, details } => {
                 let of_images = if details.images.is_empty() { FIRST } else { longshore_wire::level::IMAGES };
-                let of_sites = if details.sites.is_empty() { FIRST } else { longshore_wire::level::SITE_DIRS };
+                let has_sites_or_labels = !details.sites.is_empty() || !details.file_labels.is_empty();
+                let of_sites = if has_sites_or_labels { longshore_wire::level::SITE_DIRS } else { FIRST };
                 manifest.level().max(of_images).max(of_sites).max(if is_default(details) {
                     FIRST
                 } else {

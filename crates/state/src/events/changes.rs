@@ -107,9 +107,13 @@ fn instance_events(before: Option<&Instance>, now: Option<&Instance>) -> Vec<New
     }
     if let Some(current) = &now.secret_rollout {
         let age = if current.kind == SecretRolloutKind::Rollback { "previous" } else { "new" };
-        let target = format!("the {age} value of {}", Vec::from_iter(current.secrets.clone()).join(", "));
-        let secret_events = rollout_events(before, &current.rollout, &target).into_iter();
-        events.extend(secret_events.map(|event| event.with("secrets", &current.secrets)));
+        let (secrets, labels) = (&current.secrets, &current.labels);
+        let names = secrets.iter().cloned().chain(labels.iter().map(|name| format!("the label {name}")));
+        let target = format!("the {age} value of {}", Vec::from_iter(names).join(", "));
+        for event in rollout_events(before, &current.rollout, &target) {
+            let event = event.with("secrets", secrets);
+            events.push(if labels.is_empty() { event } else { event.with("labels", labels) });
+        }
     }
     events
 }

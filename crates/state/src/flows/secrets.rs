@@ -1,11 +1,14 @@
 //! Stores, removes and prunes the secret values that tasks use.
 
 mod exposure;
+mod halt;
+mod labels;
 mod lost;
 mod resolver;
 mod rollout;
 
 pub use exposure::ExposedSecret;
+pub(crate) use halt::Halt;
 pub use resolver::{OutdatedSecret, SecretResolver};
 pub(crate) use rollout::HeldSecrets;
 pub use rollout::{SecretRollout, SecretRolloutKind};
@@ -80,7 +83,9 @@ impl Flows {
         for instance in self.resumable_instances() {
             withdrawals.push(instance.withdrawn_secrets.clone());
             if instance.rolls_back_secrets() {
-                withdrawals.extend(instance.secret_rollout.as_ref().map(|last| last.rollback_withdraws.clone()));
+                withdrawals.extend(
+                    instance.secret_rollout.as_ref().map(|last| last.last_of_secrets().rollback_withdraws.clone()),
+                );
             }
         }
         withdrawals.retain(|withdrawn| !withdrawn.is_empty());

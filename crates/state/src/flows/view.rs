@@ -186,15 +186,19 @@ impl TaskViews<'_> {
     /// Says why no wave brings a task the instance's specification or its secret values, if none does.
     fn held_back_reason(self, task: &Task) -> Option<String> {
         let (instance, node) = self.instances.get(&task.instance).zip(self.nodes.node(task.node))?;
-        let is_halted = |subject| {
-            instance.active_rollout(subject).is_none() && self.catch_ups.halted_rollout(instance, subject).is_some()
-        };
+        let is_halted = instance.active_rollout(RolloutSubject::Spec).is_none()
+            && self.catch_ups.halted_rollout(instance, RolloutSubject::Spec).is_some();
+        let has_failed_values = instance
+            .secret_rollout
+            .as_ref()
+            .is_some_and(|last| last.holds_values_back() && instance.running_secret_rollout().is_none());
         if self.catch_ups.is_frozen_behind(instance, task, node) {
             Some(format!("frozen at version {}", task.running_version()))
-        } else if is_halted(RolloutSubject::Spec) && self.catch_ups.has_missed(instance, task) {
+        } else if is_halted && self.catch_ups.has_missed(instance, task) {
             Some(format!("does not catch up with version {}, which has failed on too many workers", instance.version))
-        } else if is_halted(RolloutSubject::Secrets) && self.resolver.awaits_secrets(task) {
-            Some("keeps its secret values, because the new ones have failed on too many workers; `longshore secret put` tries again".to_owned())
+        } else if has_failed_values && self.resolver.awaits_secrets(task) {
+            let values = if task.secrets.previous.is_empty() { "labels" } else { "secret values" };
+            Some(format!("keeps its {values}, because new values have failed on too many workers"))
         } else {
             None
         }
@@ -242,16 +246,16 @@ fn change_reason(task: &Task) -> Option<String> {
     })
 }
 
-/// Explains why a task's process still has older secret values than its worker.
+/// Explains why a task's process still has older secret values or labels than its worker.
 pub(crate) fn secrets_change_reason(task: &Task) -> Option<String> {
     let change = task.deployment_status()?.secrets_change.as_ref()?;
     match (change.phase, &change.reason) {
         (Phase::AfterRun, _) => Some("new secret values take effect after the current run".to_owned()),
         (Phase::Downloading, _) => Some(format!(
-            "cannot restart with the new secret values until it has the archive of version {} again",
+            "cannot restart with the new values until it has the archive of version {} again",
             task.running_version()
         )),
-        (Phase::PrepareFailed, Some(reason)) => Some(format!("cannot restart with the new secret values: {reason}")),
+        (Phase::PrepareFailed, Some(reason)) => Some(format!("cannot restart with the new values: {reason}")),
         _ => None,
     }
 }

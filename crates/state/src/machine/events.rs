@@ -42,6 +42,10 @@ impl State {
             return outcome;
         }
         self.refresh_secrets_after(ctx, &before, command);
+        if level >= longshore_wire::level::VALUE_WAVES && outcome.is_ok() {
+            let (workers, names) = named_labels(command);
+            self.flows.roll_out_labels(ctx, &before, (workers, &names));
+        }
         if before.nodes().has_legacy_rollouts() && !self.flows.nodes().has_legacy_rollouts() {
             self.flows.legacy_mut().convert_rollouts(ctx);
         }
@@ -129,4 +133,10 @@ impl State {
     pub fn events_after(&self, id: u64) -> impl Iterator<Item = Event> {
         self.topics.event_records(id).filter_map(|(_, record)| Event::decode(record))
     }
+}
+
+/// The workers and the names of the labels that a command sets or removes.
+fn named_labels(command: &Command) -> (&[longshore_wire::NodeId], std::collections::BTreeSet<String>) {
+    let Command::SetLabels { nodes, set, removed } = command else { return Default::default() };
+    (nodes, set.items().map(str::to_owned).chain(removed.iter().cloned()).collect())
 }

@@ -12,6 +12,12 @@ use std::collections::BTreeSet;
 const MAX_LISTED_CANDIDATES: usize = 5;
 
 impl Nodes {
+    /// Whether a node has other labels than in an earlier state.
+    pub(crate) fn has_other_labels(&self, before: &Self, id: NodeId) -> bool {
+        let nodes = before.node(id).zip(self.node(id));
+        nodes.is_some_and(|(old, new)| (&old.labels, &old.set_labels) != (&new.labels, &new.set_labels))
+    }
+
     /// Looks up a node by name, node id, short id, or node id prefix.
     ///
     /// # Errors

@@ -147,7 +147,11 @@ impl Node {
 
     /// Lists the configured labels, overridden by those that the cluster has set.
     pub fn format_labels(&self) -> String {
-        self.labels.merged(&self.set_labels, &[]).to_string()
+        self.merged_labels().to_string()
+    }
+
+    pub(crate) fn merged_labels(&self) -> Labels {
+        self.labels.merged(&self.set_labels, &[])
     }
 
     /// The worker's group under `--per label`. Its own labels do not count, or it could claim another site's task.

@@ -2,6 +2,7 @@
 //! continues. So a target and its first wave form one plan, and so do a failure and its automatic rollback.
 
 use super::planner::{self, Decision, Next, Wave};
+use super::request::is_long_running;
 use super::stage::Stage;
 use super::switch_policy;
 use super::view::{Need, RolloutView};
@@ -116,6 +117,16 @@ impl PlanBuilder {
         self.push(Step::DefineSpec(number, Box::new(Specification { warning, ..spec })))
     }
 
+    /// Records before new values whether the tasks keep running, because with a wrong one, a server may exit with code 0.
+    pub(super) fn record_lifetime(&mut self, long_running: bool) -> Result<(), Failure> {
+        let instance = self.instance();
+        let spec = Specification { long_running, ..instance.specification(instance.spec()).into_owned() };
+        if instance.specs.get(&instance.spec()) == Some(&spec) {
+            return Ok(());
+        }
+        self.push(Step::DefineSpec(instance.spec(), Box::new(spec)))
+    }
+
     /// Tells the tasks that have yet to pass with the target if a request has changed their `min_ready`.
     fn resend_min_ready(&mut self, before: &State) -> Result<(), Failure> {
         let instance = self.instance();
@@ -164,6 +175,8 @@ impl PlanBuilder {
         }
         if subject == RolloutSubject::Spec {
             self.adopt_unchanged(timers)?;
+        } else if instance.running_secret_rollout().is_some_and(|it| it.rollout.wave == 0 && !it.labels.is_empty()) {
+            self.record_lifetime(is_long_running(&self.state.flows, &instance))?;
         }
         let state = self.state.clone();
         let view = RolloutView::new(&state, &instance, subject, rollout);
@@ -172,6 +185,7 @@ impl PlanBuilder {
             return self.send_wave(&view, subject, &planner::next_wave(&input, input.tally), timers);
         }
         let Decision { results, reason, next } = planner::plan(&input);
+        let has_failure = results.iter().any(|(_, result)| *result == TurnResult::Failed);
         self.record(subject, results)?;
         if matches!(input.moves, Stage::Failed(_)) {
             self.push(Step::FailMove)?;
@@ -191,6 +205,8 @@ impl PlanBuilder {
                 let switch_policy = SwitchPolicy { wave_wait: WaveWait::Always, ..SwitchPolicy::default() };
                 return self.push_tasks(vec![(worker, TaskStep::Deploy(view.to, switch_policy))]);
             }
+            // Together with the failures of earlier commands, these may halt the wave.
+            (Next::Wave(_), RolloutSubject::Secrets) if has_failure => (),
             (Next::Wave(wave), _) if rollout.is_none() => return self.send_wave(&view, subject, &wave, timers),
             (Next::Wave(wave), _) => return self.start_wave(&view, subject, &wave, timers),
             (Next::AwaitPromotion, _) => self.push(Step::AwaitPromotion)?,
@@ -298,6 +314,9 @@ impl PlanBuilder {
             let need = view.need(task, node, timers);
             let released = switch_policy::released(&state.flows, &instance, task, to);
             let step = match need {
+                _ if subject == RolloutSubject::Secrets && view.holds_values_back(task) => {
+                    TaskStep::ReplaceErasedSecrets
+                }
                 _ if subject == RolloutSubject::Secrets => TaskStep::UpdateSecrets,
                 _ if is_staged => TaskStep::Deploy(to, switch_policy::staged(&state.flows, &instance, task, to)),
                 Need::Sent => TaskStep::SetSwitchPolicy(released),
@@ -389,7 +408,7 @@ pub(super) fn has_work(state: &State, instance: &Instance, subject: RolloutSubje
         _ if has_open_turn(task) && is_connected(task) => true,
         RolloutSubject::Spec if switch_policy::is_pending(task) || has_recovered(state, instance, task) => true,
         RolloutSubject::Spec => task.spec() != instance.spec() && is_connected(task) && !is_frozen(task),
-        RolloutSubject::Secrets => !task.secrets.previous.is_empty() && is_connected(task),
+        RolloutSubject::Secrets => task.secrets.has_previous() && is_connected(task),
     };
     instance.active_rollout(subject).is_some() || state.flows.tasks.of_instance(&instance.name).any(is_behind)
 }

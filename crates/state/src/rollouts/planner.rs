@@ -38,6 +38,8 @@ pub(super) struct Input<'a> {
     pub(super) preflight: Option<NodeId>,
     /// How far that preparation has come, and later how far the last wave's tasks have been stopped and placed.
     pub(super) moves: Stage,
+    /// Set if tasks are left out because the values of earlier commands still fail: a failing task's worker, and why.
+    pub(super) halt: Option<(NodeId, &'static str)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -187,6 +189,10 @@ pub(super) fn plan(input: &Input) -> Decision {
         return decision;
     } else {
         decision.next = after_wave(input, tally);
+    }
+    if let (Next::Complete, Some((worker, reason))) = (&decision.next, input.halt) {
+        decision.next = Next::Fail;
+        decision.reason.get_or_insert((Some(worker), reason.to_owned()));
     }
     decision.results.extend(passed.into_iter().map(|worker| (worker, TurnResult::Passed)));
     decision

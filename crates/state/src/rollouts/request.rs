@@ -125,10 +125,8 @@ pub(super) fn change_secret(state: &State, command: &Command) -> Result<Vec<Roll
     let mut plans = Vec::new();
     for instance in after.flows.instances.iter().filter(|instance| instance.plan_revision > state.nodes().last_revision)
     {
-        // With a wrong value, a server may exit with code 0.
         let long_running = is_long_running(&state.flows, instance);
-        let spec = Specification { long_running, ..instance.specification(instance.spec()).into_owned() };
-        let plan = PlanBuilder::plan(&after, &instance.name, |builder| define(builder, instance.spec(), spec))?;
+        let plan = PlanBuilder::plan(&after, &instance.name, |builder| builder.record_lifetime(long_running))?;
         plans.push(RolloutPlan { based_on: state.nodes().last_revision, ..plan });
     }
     Ok(plans)
@@ -169,10 +167,15 @@ pub(super) fn canary_problem(flows: &Flows, instance: &Instance, rollout: &Rollo
 
 fn roll_back(builder: &mut PlanBuilder, options: UpgradeOptions) -> Result<(), Failure> {
     let instance = builder.instance();
+    let name = &instance.name;
+    if builder.state.flows.has_failed_labels(&instance) {
+        return Err(conflict(format!(
+            "cannot roll back '{name}': its last change is a label; set that back with `longshore node label`, or run `longshore flow upgrade {name} --to VERSION` for an earlier version"
+        )));
+    }
     if instance.rolls_back_secrets() {
         return builder.push(Step::BeginSecretRollback(options));
     }
-    let name = &instance.name;
     let advice = format!("choose one with `longshore flow upgrade {name} --to VERSION`");
     if instance.is_rolled_back() {
         return Err(conflict(format!(
@@ -337,7 +340,7 @@ fn with_protections(flows: &Flows, instance: &Instance, to: u32, change: &Change
 
 /// Whether the instance's tasks keep running: none of its current specification has completed, and one runs or did so
 /// at an earlier rollout.
-fn is_long_running(flows: &Flows, instance: &Instance) -> bool {
+pub(super) fn is_long_running(flows: &Flows, instance: &Instance) -> bool {
     let tasks = || flows.tasks.assigned(instance);
     let has_completed = instance.completed > 0
         || !instance.completed_partitions.is_empty()

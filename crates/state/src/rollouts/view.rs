@@ -18,6 +18,7 @@ use crate::flows::record::Instance;
 use crate::flows::rollout::{
     Baseline, CanaryPhase, Freeze, Rollout, RolloutSubject, TargetPlacement, Turn, TurnResult,
 };
+use crate::flows::secrets::Halt;
 use crate::flows::tasks::Task;
 use crate::gate::{Availability, Gate};
 use crate::machine::State;
@@ -42,6 +43,7 @@ pub(super) struct RolloutView<'a> {
     has_stragglers: OnceCell<bool>,
     /// Whether an adoption that an earlier rollout has released is still in progress.
     has_earlier_adoption: OnceCell<bool>,
+    halt: OnceCell<Option<Halt>>,
     /// The target specification.
     pub(super) to: u32,
     placement: OnceCell<Option<TargetPlacement<'a>>>,
@@ -84,6 +86,7 @@ impl<'a> RolloutView<'a> {
             freeze: instance.freeze(),
             has_stragglers: OnceCell::new(),
             has_earlier_adoption: OnceCell::new(),
+            halt: OnceCell::new(),
             to,
             placement: OnceCell::new(),
         }
@@ -145,7 +148,17 @@ impl<'a> RolloutView<'a> {
             already_failing: it.already_failing,
         });
         let (preflight, moves) = (self.due_preflight(&removed), self.moves(&removed, timers));
-        Input { policy, tally: tally.unwrap_or_default(), members, leaving, joining, returning, preflight, moves }
+        Input {
+            policy,
+            tally: tally.unwrap_or_default(),
+            members,
+            leaving,
+            joining,
+            returning,
+            preflight,
+            moves,
+            halt: self.halt_reason(),
+        }
     }
 
     pub(super) fn need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
@@ -215,6 +228,9 @@ impl<'a> RolloutView<'a> {
                 Baseline::Working
             }
             Some(earlier) => earlier.baseline,
+            None if self.subject == RolloutSubject::Secrets && self.state.flows.verdicts().fails_with_values(task) => {
+                Baseline::Working
+            }
             None if self.state.flows.verdicts().of(task).is_failing() => Baseline::Failing,
             None if self.subject == RolloutSubject::Spec && task.phase().is_some_and(Phase::is_failure) => {
                 Baseline::Behind

@@ -21,6 +21,7 @@ fn deployment_status_fields_are_documented() {
         last_good_version: Some(1),
         started_revision: 1,
         secrets: [("db".to_owned(), 1)].into(),
+        labels: Some(Default::default()),
         secrets_change: Some(change.clone()),
         verdict: Some(longshore_wire::verdict::Verdict::Healthy),
         impairment: Some(String::new().into()),

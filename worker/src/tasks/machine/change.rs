@@ -1,5 +1,5 @@
 //! The steps of a change. A staged specification keeps nothing from running: it is prepared, waits for its window and
-//! its wave, becomes active, and is rolled back if it fails its trial. New secret values restart the process.
+//! its wave, becomes active, and is rolled back if it fails its trial. New secret values and labels restart the process.
 
 use super::adoption::Progress;
 use super::preparation::Preparation;
@@ -23,6 +23,7 @@ impl TaskMachine {
         if self.process.stop_requested {
             return;
         }
+        self.advance_labels(now);
         self.advance_trial(now);
         if let Some(run) = &mut self.process.run {
             self.project.review_excused_services(run, now);
@@ -44,6 +45,8 @@ impl TaskMachine {
             Some(run) => self.process.is_outdated(self.spec()) && (run.is_orphan() || run.kind().may_repeat()),
             None => self.specs.is_unprepared_schedule(&self.process),
         };
+        // A restart would end a pause.
+        let must_prepare_active = must_prepare_active || (self.specs.has_new_labels() && !self.spec().paused);
         let is_suspended =
             self.process.stop_requested || self.process.history.awaits_resend || self.is_returning_to_hand_run();
         let specs = &mut self.specs;

@@ -1,6 +1,7 @@
 //! Applies the commands that concern several parts of a task: a deployment, a lease, and a restart on site.
 
 use super::inputs::missing_secret;
+use super::labels::DesiredLabels;
 use super::specs::{copy_assignment, update_secrets};
 use super::{RestartReason, TaskMachine};
 use crate::tasks::process::lifecycle::Lease;
@@ -44,6 +45,7 @@ impl TaskMachine {
         copy_assignment(desired, &mut specs.active);
         let previous_secrets = specs.active.secrets.clone();
         specs.update_secrets(&deployment.secrets);
+        specs.request_labels(DesiredLabels { of_owner: desired.labels.clone(), ..specs.labels.clone() });
 
         self.timing.deploy(&deployment);
         self.adoption.is_held = deployment.holds_adoption;
@@ -59,7 +61,7 @@ impl TaskMachine {
         specs.stage(deployment);
 
         if specs.active.secrets != previous_secrets {
-            self.retry_with_new_secrets(now);
+            self.retry_with_new_values(now);
         }
         if restart_revision > self.process.started_revision {
             self.project.must_replace_containers |= self.project.has_containers() && !keeps_containers;
@@ -92,6 +94,7 @@ impl TaskMachine {
             self.specs.update_secrets(&deployment.secrets);
         }
         self.specs.last_job = specs.last_job;
+        self.specs.labels.of_worker = specs.labels.of_worker;
         if process.run.is_some() {
             self.process.run = process.run;
             self.process.started_revision = process.started_revision;
@@ -106,7 +109,7 @@ impl TaskMachine {
     }
 
     /// Starts a failed or backing-off task again, because the new values may have fixed it.
-    fn retry_with_new_secrets(&mut self, now: u64) {
+    pub(super) fn retry_with_new_values(&mut self, now: u64) {
         if self.run().is_some() || missing_secret(&self.specs.active).is_some() {
             return;
         }

@@ -1,6 +1,7 @@
 //! To prepare a specification is to check that it can start, without affecting the running process.
 
 use crate::tasks::process::lifecycle::backoff_ms;
+use longshore_wire::Labels;
 use longshore_wire::deployment::PROGRESS_INTERVAL_MS;
 use longshore_wire::task::TaskSpec;
 
@@ -9,9 +10,19 @@ use longshore_wire::task::TaskSpec;
 pub(crate) struct PrepareJob<'a> {
     /// Identifies the attempt. Each retry has a new id.
     pub(crate) id: u64,
-    pub(crate) spec: &'a TaskSpec,
+    pub(super) spec: &'a TaskSpec,
+    pub(super) labels: Option<&'a Labels>,
+    /// Whether the specification is the active one, and not the staged one.
+    pub(crate) is_active: bool,
     /// Whether the specification is to replace a hand-run project.
     pub(crate) is_hand_run: bool,
+}
+
+impl PrepareJob<'_> {
+    /// Returns the specification to check, which has the desired labels.
+    pub(crate) fn spec(&self) -> TaskSpec {
+        TaskSpec { labels: self.labels.or(self.spec.labels.as_ref()).cloned(), ..self.spec.clone() }
+    }
 }
 
 /// The progress of checking one specification. It is not stored, so a restarted worker checks again.

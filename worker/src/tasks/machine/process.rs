@@ -33,7 +33,7 @@ pub(crate) struct Process {
 pub(super) enum RestartReason {
     /// The active specification has changed, or an operator has requested a restart.
     Deployment,
-    /// Only the values of secrets have changed.
+    /// Only secret values or labels have changed.
     Secrets,
 }
 
@@ -99,18 +99,6 @@ impl Process {
         if self.restart != Some(RestartReason::Deployment) {
             self.restart = Some(reason);
         }
-    }
-
-    /// Restarts the run because its templates now render differently, unless it must finish with the old values.
-    pub(crate) fn restart_for_labels(&mut self, now: u64) {
-        if let Some(run) = self.run.as_mut().filter(|run| run.kind().may_repeat()) {
-            run.replace(StopReason::Labels, now);
-        }
-    }
-
-    /// Cancels the restart delay, because new labels may have fixed what prevented the start.
-    pub(crate) const fn retry_now(&mut self) {
-        self.history.next_start = 0;
     }
 
     /// Makes the task report revision 0, so that the owner resends it with its secrets.

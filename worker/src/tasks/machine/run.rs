@@ -43,7 +43,7 @@ pub(super) enum StopReason {
     Revision,
     /// The task has not applied a change of its partitions in time.
     Partitions,
-    /// The templates render differently after a label change.
+    /// New labels. Only releases before 0.9.0 have stored this.
     Labels,
     /// The run is unhealthy or has timed out. See [`Run::failure`].
     Failure,
@@ -106,7 +106,7 @@ pub(crate) struct Run {
     /// Whether this run is blocked, and its backlog.
     #[serde(default, skip_serializing_if = "Damper::is_idle")]
     pub(crate) throughput: Damper,
-    /// Why the templates no longer render after a label change, or why a rendered value is wrong.
+    /// Why a rendered value is wrong.
     #[serde(skip)]
     pub(crate) render_error: Option<String>,
     /// Names the limits that the guard cannot enforce.

@@ -4,9 +4,11 @@
 //! keeps the revision, the archive and the secret versions that it was started with.
 
 use super::inputs::missing_secret;
+use super::labels::DesiredLabels;
 use super::preparation::{Preparation, PrepareJob};
 use super::{Inputs, Kind, Process, adoption};
 use crate::tasks::data::lineage::{Lineage, VersionStamp};
+use longshore_wire::Labels;
 use longshore_wire::data::DataSpec;
 use longshore_wire::deployment::{Deployment, Trial};
 use longshore_wire::secret::split_declared;
@@ -34,7 +36,8 @@ pub(crate) struct Specs {
     pub(super) has_been_ready: bool,
     /// The secrets that an earlier specification declares, but that the latest deployment has not listed.
     pub(super) unlisted_secrets: BTreeSet<String>,
-    /// The preparation of the active specification.
+    pub(super) labels: DesiredLabels,
+    /// The preparation of the active specification, with the desired labels.
     pub(super) preparation: Preparation,
     /// The id of the most recent preparation job.
     pub(super) last_job: u64,
@@ -66,6 +69,7 @@ impl Specs {
         update_secrets(&mut spec, &secrets);
         Self {
             requested_revision: spec.revision,
+            labels: DesiredLabels { of_owner: spec.labels.clone(), of_worker: None },
             active: spec,
             staged: None,
             last_good: None,
@@ -153,7 +157,7 @@ impl Specs {
                 if (staged.spec.digest, &staged.spec.secrets) != (spec.digest, &spec.secrets) {
                     staged.preparation.invalidate();
                 }
-                staged.spec = spec;
+                staged.spec = TaskSpec { labels: staged.spec.labels.take(), ..spec };
                 staged.trial = trial;
             }
             _ => self.staged = Some(Staged::new(spec, trial)),
@@ -180,7 +184,7 @@ impl Specs {
     /// Activates a staged specification that has the same workload as the active one. The process keeps running.
     pub(super) fn activate_equivalent(&mut self) {
         let Some(staged) = self.staged.take() else { return };
-        self.active = staged.spec;
+        self.active = TaskSpec { labels: self.active.labels.take(), ..staged.spec };
         self.requested_revision = self.active.revision;
         if let Some(last_good) = &mut self.last_good
             && last_good.is_same_workload(&self.active)
@@ -211,6 +215,7 @@ impl Specs {
         let mut last_good = self.last_good.clone()?;
         let requested_revision = last_good.revision;
         copy_assignment(&self.active, &mut last_good);
+        last_good.labels.clone_from(&self.active.labels);
         // This rollback is a later choice than that of the failed version, on whose data the last good one starts.
         last_good.data.chosen_revision = last_good.data.chosen_revision.max(self.active.data.chosen_revision + 1);
         self.stage_active();
@@ -286,7 +291,8 @@ impl Specs {
     pub(crate) fn prepare_jobs(&self) -> impl Iterator<Item = PrepareJob<'_>> {
         let staged = self.staged.as_ref().map(|staged| (&staged.preparation, &staged.spec));
         [(&self.preparation, &self.active)].into_iter().chain(staged).filter_map(|(preparation, spec)| {
-            Some(PrepareJob { id: preparation.job()?, spec, is_hand_run: self.is_hand_run() })
+            let (id, is_active) = (preparation.job()?, std::ptr::eq(spec, &self.active));
+            Some(PrepareJob { id, spec, labels: self.labels.get(), is_active, is_hand_run: self.is_hand_run() })
         })
     }
 
@@ -306,11 +312,21 @@ impl Specs {
         }
     }
 
-    /// Repeats all preparations, because the templates may render differently with the worker's new labels.
-    pub(crate) fn labels_changed(&mut self) {
-        self.preparation.invalidate();
-        if let Some(staged) = &mut self.staged {
-            staged.preparation.invalidate_after_job();
+    /// Whether the active specification may render differently with the desired labels.
+    pub(super) fn has_new_labels(&self) -> bool {
+        self.labels.would_change(&self.active)
+    }
+
+    /// Records the worker's current labels.
+    pub(crate) fn observe_labels(&mut self, labels: Labels) {
+        self.request_labels(DesiredLabels { of_worker: Some(labels), ..self.labels.clone() });
+    }
+
+    pub(super) fn request_labels(&mut self, labels: DesiredLabels) {
+        let has_changed = labels.get() != self.labels.get();
+        self.labels = labels;
+        if has_changed && self.has_new_labels() {
+            self.preparation = Preparation::default();
         }
     }
 }

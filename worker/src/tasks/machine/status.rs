@@ -139,6 +139,7 @@ impl TaskMachine {
             last_good_version: last_good.map(|spec| spec.version).filter(|good| *good != version),
             started_revision: process.started_revision,
             secrets: run.map_or(specs.own(), Run::spec).secrets.clone(),
+            labels: specs.labels.of_owner.as_ref().and(specs.active.labels.clone()),
             secrets_change: self.secrets_change(),
             unlisted_secrets: specs.unlisted_secrets.iter().filter_map(stored_version).collect(),
             is_failing: verdict.is_persistent(),
@@ -180,6 +181,12 @@ impl TaskMachine {
             parts.extend(run.limits_warning.clone());
             parts.extend(run.project.as_ref().and_then(|verdict| verdict.impairment.clone()));
             parts.extend(self.scheduled.hung_run_warning(run));
+        }
+        if self.specs.has_new_labels() && self.specs.labels.of_owner.is_none() {
+            let failure = self.specs.preparation.failure.as_ref();
+            parts.extend(
+                failure.map(|reason| format!("it keeps its previous labels, because the new ones fail: {reason}")),
+            );
         }
         parts.extend(self.scheduled.clock_warning());
         let window = self.specs.staged.as_ref().and(self.timing.window.as_ref());
@@ -241,8 +248,11 @@ impl TaskMachine {
         self.switch_wait(now).map_or_else(|| Phase::Preparing.into(), |wait| self.timing.describe(wait))
     }
 
-    /// Describes why the current process has older secret values than the active specification, if it has.
+    /// Describes why the current process has older secret values or labels than the deployment, if it has.
     fn secrets_change(&self) -> Option<Change> {
+        if self.specs.has_new_labels() && self.specs.labels.of_owner.is_some() {
+            return Some(self.preparation_change(self.spec(), &self.specs.preparation));
+        }
         let run = self.run()?;
         let is_outdated = |(name, version)| self.spec().secrets.get(name).is_some_and(|newest| newest != version);
         if self.process.restart == Some(RestartReason::Secrets) {

@@ -72,6 +72,8 @@ struct DeploymentState {
     excused_services: BTreeSet<String>,
     #[serde(skip_serializing_if = "is_default")]
     unlisted_secrets: BTreeSet<String>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "longshore_wire::labels::deserialize_merged")]
+    labels: Option<longshore_wire::Labels>,
 }
 
 impl From<TaskMachine> for StoredTask {
@@ -140,5 +142,6 @@ impl StoredDeployment {
         swap(&mut self.state.has_been_ready, &mut specs.has_been_ready);
         swap(&mut self.state.excused_services, &mut project.excused_services);
         swap(&mut self.state.unlisted_secrets, &mut specs.unlisted_secrets);
+        swap(&mut self.state.labels, &mut specs.labels.of_owner);
     }
 }

@@ -61,6 +61,12 @@ pub(crate) async fn prepare(
     Ok(None)
 }
 
+/// Whether a specification's templates render to values with this fingerprint.
+pub(crate) async fn renders_to(spec: TaskSpec, fingerprint: longshore_wire::Digest, context: Arc<Context>) -> bool {
+    let rendered = blocking(move || render_templates(&spec, &context).map_err(io::Error::other)).await;
+    rendered.is_ok_and(|rendered| render::fingerprint(&rendered) == Some(fingerprint))
+}
+
 /// Builds the plan with which the specification would start, and checks its executable. Also returns the directory
 /// of [`stage_files`].
 pub(crate) async fn plan_for_check(

@@ -32,13 +32,14 @@ const PROJECT_SUBDIR: &str = "files";
 /// Only the file owner may read a rendered file, because libpq and ssh reject group-readable files.
 const FILE_MODE: u32 = 0o400;
 
-/// Renders a task's variables, files and executable name with the worker's current labels and the given secrets.
+/// Renders a task's variables, files and executable name with its labels and the given secrets.
 pub(crate) fn render(
     spec: &TaskSpec,
     context: &Context,
     secrets: BTreeMap<String, String>,
 ) -> Result<Rendered, SpawnError> {
-    let labels = Labels::platform().merged(&context.sockets.labels().merged(), &[]);
+    let labels = spec.labels.clone().unwrap_or_else(|| context.sockets.labels().merged());
+    let labels = Labels::platform().merged(&labels, &[]);
     let mut dir = context.archives.find(spec.digest).ok_or(SpawnError::ArchiveMissing(spec.digest))?;
     let mut site_dir = None;
     if let Some(pattern) = spec.settings.site_pattern() {

@@ -39,7 +39,7 @@ use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use ulid::Ulid;
 
-/// Renders a task's templates with the current labels and the stored secrets. Blocks.
+/// Renders a task's templates with its labels and the stored secrets. Blocks.
 pub(crate) fn render_templates(spec: &TaskSpec, context: &Context) -> Result<Rendered, SpawnError> {
     render::render(spec, context, secrets::values(&context.data_dir.task_dir(&spec.task), spec)?)
 }

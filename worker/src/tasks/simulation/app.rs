@@ -2,13 +2,13 @@
 //! test finds it out by trying.
 
 use longshore_state::{Command, SecretName};
-use longshore_wire::Digest;
 use longshore_wire::app::{Flow, MANIFEST_FORMAT, Manifest};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::schedule::Schedule;
 use longshore_wire::settings::TaskSettings;
-use longshore_wire::task::{Ready, RestartPolicy};
+use longshore_wire::task::{Ready, RestartPolicy, TaskSpec};
+use longshore_wire::{Digest, Labels};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const APP: &str = "shop";
@@ -24,6 +24,8 @@ pub(super) const ARGUMENT: &str = "threads";
 pub(super) const SECRETS: [&str; 2] = ["db", "api"];
 /// The label that some versions render into a template.
 pub(super) const PRINTER_LABEL: &str = "printer";
+/// A process whose template renders this value of [`PRINTER_LABEL`] crashes.
+pub(super) const WRONG_PRINTER: usize = 99;
 /// The label that selects a site's own secret values.
 pub(super) const SITE_LABEL: &str = "site";
 /// The label that groups the workers of a till with `per`.
@@ -102,6 +104,17 @@ impl Contents {
         format!("sales{}", self.first_archive)
     }
 
+    /// Renders its template, if it has one.
+    pub(super) fn render(&self, labels: &Labels) -> Result<Option<String>, String> {
+        if !self.needs_printer {
+            return Ok(None);
+        }
+        match labels.get(PRINTER_LABEL).flatten() {
+            Some(printer) => Ok(Some(printer.to_owned())),
+            None => Err(format!("the label '{PRINTER_LABEL}' is not set")),
+        }
+    }
+
     /// What a process does on this site, provided that its secret values are right.
     pub(super) fn behavior(&self, site: usize) -> Behavior {
         match self.defect {
@@ -123,6 +136,11 @@ impl App {
         let health = HealthCheck { probe, interval_ms: 1000, timeout_ms: 1000, failures: 1, start_timeout_ms: None };
         let settings = TaskSettings {
             entry: vec!["./run".to_owned()],
+            env: contents
+                .needs_printer
+                .then(|| ("PRINTER".to_owned(), format!("{{{{ labels.{PRINTER_LABEL} }}}}")))
+                .into_iter()
+                .collect(),
             ready: Ready::Socket,
             restart: self.restart,
             adopt: self.adopts.then(|| APP.to_owned()),
@@ -166,9 +184,11 @@ impl App {
         }
     }
 
-    /// Whether one of these secret versions makes a process crash.
-    pub(super) fn has_wrong_value(&self, secrets: &BTreeMap<String, u64>) -> bool {
-        secrets.values().any(|version| self.values.get(version).is_some_and(|value| value.is_wrong))
+    /// Whether one of its secret values or labels makes the process of a specification crash.
+    pub(super) fn has_wrong_value(&self, spec: &TaskSpec) -> bool {
+        let printer = spec.labels.as_ref().and_then(|labels| self.contents(spec.version).render(labels).ok()?);
+        printer == Some(WRONG_PRINTER.to_string())
+            || spec.secrets.values().any(|version| self.values.get(version).is_some_and(|value| value.is_wrong))
     }
 }
 

@@ -230,7 +230,12 @@ fn erased_values_are_gone(task: &Placed) {
     for version in &task.actual.stored_values {
         let value = &task.world.app.values[version];
         let is_own = value.secret.selector.is_empty() || Some(&value.secret.selector) == own_selector.as_ref();
-        assert!(is_own && !value.is_erased, "a worker retains a value that it must erase: {task}: {version}");
+        // A task that has been moved to another site keeps its values until its wave.
+        let awaits_wave = task.record.outdated_labels().any(|name| name == SITE_LABEL);
+        assert!(
+            (is_own || awaits_wave) && !value.is_erased,
+            "a worker retains a value that it must erase: {task}: {version}"
+        );
     }
 }
 
@@ -254,11 +259,10 @@ fn site_keeps_its_service(task: &Placed) {
         return;
     }
     let app = &task.world.app;
+    // A wave may have given this task a wrong value. `values` checks that it reaches no more than that wave.
+    let mut startable = task.actual.machine.specs.startable();
     let has_right_values = app.contents(proven).secrets().iter().all(|name| task.newest_value(name).is_some())
-        && app.values.values().all(|value| !value.is_wrong);
-
-    let has_labels = task.host.render(app.contents(task.actual.machine.spec().version)).is_ok();
-
+        && startable.all(|spec| !app.has_wrong_value(spec) && spec.secrets.values().all(|it| *it != NO_SECRET_VALUE));
     let verdict = task.world.state().flows().verdicts().of(task.record);
     let is_blocked =
         verdict.fault().is_some_and(|fault| task.actual.machine.specs.is_new || fault.cause == Cause::NewerData);
@@ -267,7 +271,7 @@ fn site_keeps_its_service(task: &Placed) {
         task.world.memory.has_lost_versions || (task.world.memory.had_restore && !task.actual.has_trial);
     let coverage = &task.world.coverage;
     if works(task.world, task.host, proven)
-        && !coverage.excludes(Exclusion::WrongInput, !has_right_values || !has_labels)
+        && has_right_values
         && !coverage.excludes(Exclusion::LostByRestore, is_unprotected)
         && !coverage.excludes(Exclusion::NothingToRollBack, is_blocked)
     {

@@ -28,6 +28,7 @@ invariants! {
     CanaryTakesEffect: 20,
     FailedCanaryIsNotPromoted: 1000,
     BadVersionStaysWithinOneWave: 40,
+    BadValueStaysWithinOneWave: 20,
     WaveLeavesEachSiteATask: 10,
     RolloutSparesLastWorkingTask: 10,
     RebootSparesLastWorkingTask: 40,

@@ -25,6 +25,4 @@ pub(super) enum Exclusion {
     LostByRestore,
     /// A new task that lacks an input, or finds newer data, waits and says why. It has nothing to roll back.
     NothingToRollBack,
-    /// The operator has put a wrong secret value or removed a label, which no rollback of a version repairs.
-    WrongInput,
 }

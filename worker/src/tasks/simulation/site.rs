@@ -1,7 +1,7 @@
 //! A simulated worker: its machine, its downloads and its tasks.
 
 use super::START_UNIX_MS;
-use super::app::{App, Contents, LEDGER, PRINTER_LABEL, TILL};
+use super::app::{App, Contents, LEDGER, TILL};
 use super::engine::Original;
 use super::random::Random;
 use super::task::{Data, Task};
@@ -106,15 +106,14 @@ impl Host {
         status
     }
 
-    /// Renders the template of a version, if it has one.
+    /// Renders the template of a version with the worker's current labels, if it has one.
     pub(super) fn render(&self, contents: &Contents) -> Result<Option<String>, String> {
-        if !contents.needs_printer {
-            return Ok(None);
-        }
-        match self.labels.get(PRINTER_LABEL).flatten() {
-            Some(printer) => Ok(Some(printer.to_owned())),
-            None => Err(format!("the label '{PRINTER_LABEL}' is not set")),
-        }
+        contents.render(&self.labels)
+    }
+
+    /// The same with the labels of a specification.
+    pub(super) fn render_spec(&self, spec: &TaskSpec, app: &App) -> Result<Option<String>, String> {
+        app.contents(spec.version).render(spec.labels.as_ref().unwrap_or(&self.labels))
     }
 }
 
@@ -166,11 +165,7 @@ impl Site {
     pub(super) fn receive(&mut self, message: Message) {
         let now = self.host.now;
         match message {
-            Message::Labels(labels) if labels == self.host.labels => {}
-            Message::Labels(labels) => {
-                self.host.labels = labels;
-                self.tasks.values_mut().for_each(Task::labels_changed);
-            }
+            Message::Labels(labels) => self.host.labels = labels,
             Message::Deploy(mut deployment, values) => {
                 self.host.ignore_newer_fields(&mut deployment.spec);
                 deployment.min_ready_ms.take_if(|_| self.host.level < CURRENT);

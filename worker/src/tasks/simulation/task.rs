@@ -4,7 +4,7 @@ use super::app::{App, Behavior, TILL};
 use super::engine::Engine;
 use super::site::Host;
 use crate::tasks::data::lineage::Lineage;
-use crate::tasks::machine::{Action, Environment, HealthVerdict, Run, SocketActivity, StoredTask, TaskMachine};
+use crate::tasks::machine::{Action, Environment, HealthVerdict, SocketActivity, StoredTask, TaskMachine};
 use crate::tasks::process::lifecycle::{DesiredState, RunOutcome, StopCause};
 use crate::tasks::runtimes::compose::simulated::Launcher;
 use longshore_wire::data::DataPolicy;
@@ -43,9 +43,13 @@ pub(super) struct Task {
     /// The latest [`Deployment::restart_revision`].
     restart_revision: u64,
     /// The preparations in progress by id, each with the time at which it ends and its result.
-    jobs: BTreeMap<u64, (u64, Result<(), String>)>,
-    /// Whether the process has yet to be compared with the worker's labels.
-    has_label_change: bool,
+    jobs: BTreeMap<u64, (u64, JobResult)>,
+}
+
+enum JobResult {
+    Prepared(Result<(), String>),
+    /// The process renders the same with its new labels.
+    Unchanged,
 }
 
 /// A data directory. It outlives its task.
@@ -167,7 +171,6 @@ impl Task {
             has_trial: false,
             transitions: VecDeque::new(),
             jobs: BTreeMap::new(),
-            has_label_change: false,
         }
     }
 
@@ -182,17 +185,11 @@ impl Task {
         }
     }
 
-    pub(super) fn labels_changed(&mut self) {
-        self.has_label_change = true;
-        self.machine.specs.labels_changed();
-    }
-
     /// Reloads the task from its stored form, as a restarted worker does. A process that has survived is adopted.
     pub(super) fn reload(&mut self, now: u64) {
         let stored = serde_json::to_vec(&StoredTask::from(self.machine.clone())).unwrap();
         self.machine = serde_json::from_slice::<StoredTask>(&stored).unwrap().into();
         self.jobs.clear();
-        self.has_label_change = self.process.is_some();
         let Some(run) = self.machine.run_mut() else { return };
         match &self.process {
             Some(process) if process.launcher.is_some() => {}
@@ -216,9 +213,11 @@ impl Task {
         self.report_project(data, now);
         self.machine.advance_schedule(host.unix_ms);
         for (id, (_, result)) in self.jobs.extract_if(.., |_, (ends_at, _)| *ends_at <= now) {
-            self.machine.specs.finish_preparation(id, result, now);
+            match result {
+                JobResult::Prepared(result) => self.machine.specs.finish_preparation(id, result, now),
+                JobResult::Unchanged => self.machine.keep_run(id),
+            }
         }
-        self.handle_label_change(host, app);
         if let Some(bytes) = self.machine.inputs.awaited_archive().and_then(|digest| host.downloads.get(&digest)) {
             self.machine.inputs.record_download(*bytes, host.archive_size, now);
         }
@@ -281,6 +280,7 @@ impl Task {
     /// Passes the simulated worker's current state to the task's state machine.
     fn observe(&mut self, host: &Host) {
         let &Host { offline_since, unix_ms, .. } = host;
+        self.machine.specs.observe_labels((*host.labels).clone());
         self.machine.observe(Environment {
             archives: &host.archives,
             offline_since,
@@ -335,19 +335,6 @@ impl Task {
         }
     }
 
-    /// Restarts the process if its template renders differently with the worker's new labels.
-    fn handle_label_change(&mut self, host: &Host, app: &App) {
-        if !self.has_label_change || self.machine.defers_label_change() {
-            return;
-        }
-        self.has_label_change = false;
-        let Some(process) = &self.process else { return self.machine.process.retry_now() };
-        let Some(spec) = self.machine.process.lasting_run().map(Run::spec) else { return };
-        if host.render(app.contents(spec.version)).is_ok_and(|rendered| rendered != process.rendered) {
-            self.machine.process.restart_for_labels(host.now);
-        }
-    }
-
     /// Checks everything that a process needs to start, and returns its rendered template.
     pub(super) fn prepare(&self, spec: &TaskSpec, host: &Host, app: &App) -> Result<Option<String>, String> {
         if !host.has_runtime {
@@ -359,7 +346,7 @@ impl Task {
         if let Some((name, _)) = spec.secrets.iter().find(|(_, version)| !self.stored_values.contains(version)) {
             return Err(format!("the secret '{name}' is missing"));
         }
-        host.render(app.contents(spec.version))
+        host.render_spec(spec, app)
     }
 
     fn start(&mut self, host: &Host, app: &App, data: &mut Data) {
@@ -375,7 +362,7 @@ impl Task {
         };
         let Some(delay_ms) = data.engine.launch(&mut self.machine, now, host.unix_ms) else { return };
         let behavior = match app.contents(spec.version).behavior(host.site) {
-            _ if app.has_wrong_value(&spec.secrets) => Behavior::CrashesAtStart,
+            _ if app.has_wrong_value(&spec) => Behavior::CrashesAtStart,
             Behavior::Works => Behavior::Works,
             _ if spec.settings.schedule.is_some() => Behavior::CrashesAtStart,
             Behavior::CrashesMachine if host.crashes_left == 0 || spec.instance != TILL => Behavior::CrashesAtStart,
@@ -406,7 +393,13 @@ impl Task {
     fn update_jobs(&mut self, host: &Host, app: &App) {
         let mut previous = std::mem::take(&mut self.jobs);
         for job in self.machine.specs.prepare_jobs() {
-            let start = || (host.now + host.prepare_ms, self.prepare(job.spec, host, app).map(drop));
+            let start = || {
+                let run = self.machine.relabelled_run().filter(|_| job.is_active).zip(self.process.as_ref());
+                if run.is_some_and(|(spec, process)| host.render_spec(&spec, app) == Ok(process.rendered.clone())) {
+                    return (host.now + 1, JobResult::Unchanged);
+                }
+                (host.now + host.prepare_ms, JobResult::Prepared(self.prepare(&job.spec(), host, app).map(drop)))
+            };
             let job_state = previous.remove(&job.id).unwrap_or_else(start);
             self.jobs.insert(job.id, job_state);
         }

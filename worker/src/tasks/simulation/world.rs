@@ -315,7 +315,9 @@ impl World {
         let node = state.nodes().node(self.sites[site].host.node).unwrap();
         let host = &self.sites[site].host;
         let Proxy { report, in_flight, pending_steps, .. } = &mut self.proxies[site];
-        if node.set_labels != host.labels || in_flight.iter().any(|message| matches!(message, Message::Labels(_))) {
+        let is_sending = in_flight.iter().any(|message| matches!(message, Message::Labels(_)));
+        if (node.set_labels != host.labels || is_sending) && !state.flows().must_withhold_labels(node.id, &report.tasks)
+        {
             in_flight.push(Message::Labels(node.set_labels.clone()));
         }
         let Some(reconciliation) = Reconciliation::new(state, node.id, host.level, report) else { return };

@@ -146,7 +146,6 @@ impl Actor {
         let mut data_in_use = Vec::from_iter(self.tasks.iter().filter_map(held_data));
         for (id, task) in &mut self.tasks {
             task.update_listeners(now).await;
-            task.handle_label_change().await;
             task.observe(self.offline_since, now);
             let spec = task.machine.spec();
             let obstacle = if is_winding_down {

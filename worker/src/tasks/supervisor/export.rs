@@ -110,7 +110,7 @@ async fn render_again(
             arch: ARCH.to_owned(),
             os: OS.to_owned(),
         },
-        labels: Labels::platform().merged(labels, &[]),
+        labels: Labels::platform().merged(spec.labels.as_ref().unwrap_or(labels), &[]),
         args: spec.args.clone(),
         secrets: secrets::values(&data_dir.task_dir(&spec.task), spec).map_err(internal)?,
         services: spec.settings.uses.keys().filter_map(address).collect(),

@@ -14,7 +14,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// How long a run has to pass its first check, unless its flow sets `start_timeout`.
 const DEFAULT_START_TIMEOUT_MS: u64 = 60_000;
@@ -49,8 +49,7 @@ impl HealthMonitor {
                 sender.send_replace(Some(verdict));
                 context.sockets.supervisor_wakeup().notify_one();
             };
-            let mut labels = context.sockets.labels().changes();
-            // Retry while a template fails, as after a label is removed. The task could not restart then anyway.
+            // Retry while a template fails, as when its renderer cannot be started.
             let probe = loop {
                 match prepare(&tracker.check, &spec, &context).await {
                     Ok(probe) => break probe,
@@ -59,7 +58,7 @@ impl HealthMonitor {
                         publish(tracker.mark_unknown(&error));
                     }
                 }
-                let _ = timeout(PREPARE_RETRY_DELAY, labels.changed()).await;
+                sleep(PREPARE_RETRY_DELAY).await;
             };
             tracker.started_at = boot_ms();
             loop {

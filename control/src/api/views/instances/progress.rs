@@ -30,6 +30,7 @@ pub(super) fn secret_rollout(state: &State, instance: &Instance, secrets: &Secre
     api::Rollout {
         kind: Some(api::RolloutKind::Secrets),
         secrets: secrets.secrets.iter().cloned().collect(),
+        labels: secrets.labels.iter().cloned().collect(),
         secret_operation: Some(enums::secret_operation(secrets.kind)),
         ..describe(state, instance, &secrets.rollout, |task| !task.has_pending_secrets())
     }

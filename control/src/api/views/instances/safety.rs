@@ -85,6 +85,9 @@ pub(super) fn rollback_preview(state: &State, instance: &Instance) -> Option<api
     if instance.desired_state == DesiredInstanceState::Stopped {
         return None;
     }
+    if state.flows().has_failed_labels(instance) {
+        return None;
+    }
     if instance.rolls_back_secrets() {
         return secret_rollback_preview(state, instance);
     }
@@ -110,7 +113,7 @@ pub(super) fn rollback_preview(state: &State, instance: &Instance) -> Option<api
 
 /// Describes a rollback of the instance's last change of secrets. Returns `None` if the earlier values are erased.
 fn secret_rollback_preview(state: &State, instance: &Instance) -> Option<api::RollbackPreview> {
-    let last = instance.secret_rollout.as_ref().filter(|last| !last.kind.erases())?;
+    let last = Some(instance.secret_rollout.as_ref()?.last_of_secrets()).filter(|last| !last.kind.erases())?;
     // A rollback of a finished rollback reverses it, which may bring the newest values back.
     let is_reversed = last.kind == SecretRolloutKind::Rollback && last.rollout.state == RolloutState::Complete;
     let reverted = is_reversed.then(|| reverted_secrets(state, instance));

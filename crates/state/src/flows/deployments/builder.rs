@@ -70,6 +70,7 @@ impl Deployments<'_> {
             long_running: spec.long_running,
             was_long_running: spec.was_long_running,
             site_digest: self.site_dirs.digest(instance, task.version, task.node),
+            labels: self.resolver.task_labels(task),
         })
     }
 

@@ -184,7 +184,7 @@ impl LegacyCommands<'_> {
             let is_any_waiting = self.flows.record_previous_secrets(ctx, before, &instance, kind);
             match converted {
                 Some(rollout) if rollout.state != RolloutState::Running => {
-                    let last = SecretRollout { rollout, kind, secrets, rollback_withdraws };
+                    let last = SecretRollout::new(rollout, kind, secrets, rollback_withdraws);
                     self.flows.instances.modify(&instance.name, |stored| stored.secret_rollout = Some(last));
                 }
                 _ if is_any_waiting || converted.is_some() => {
@@ -192,7 +192,7 @@ impl LegacyCommands<'_> {
                     self.flows.start_secret_rollout(
                         ctx,
                         instance,
-                        SecretRollout { rollout, kind, secrets, rollback_withdraws },
+                        SecretRollout::new(rollout, kind, secrets, rollback_withdraws),
                     );
                 }
                 _ => (),

@@ -15,6 +15,8 @@ use longshore_wire::worker::Report;
 use longshore_wire::{NodeId, StatusMessage, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A task may have its worker's configured and set labels, and the previous values of both.
+const MAX_REPORTED_LABELS_BYTES: usize = 4 * longshore_wire::labels::MAX_LABELS_BYTES;
 /// How many unknown tasks, and how many unknown archives, are retained from one report.
 const MAX_UNKNOWN_ITEMS: usize = 16;
 /// Length limit for the id of an unknown task: an instance name, a dash and a short id.
@@ -174,7 +176,9 @@ impl<'a> ReportFilter<'a> {
             }
             if self.nodes.level() < longshore_wire::level::SITE_DIRS {
                 reported.start_obstacle = None;
+                reported.labels = None;
             }
+            reported.labels.take_if(|labels| labels.len() > MAX_REPORTED_LABELS_BYTES);
             reported.refusal.take_if(|refusal| refusal.len() > MAX_REFUSAL_BYTES);
             let has_services = self.nodes.level() >= PROBLEMS;
             let is_kept = |service: &String| has_services && service.len() <= MAX_SERVICE_NAME_BYTES;

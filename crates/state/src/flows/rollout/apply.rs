@@ -215,7 +215,8 @@ impl Flows {
             TaskStep::Restart => task.restart(task.revision),
             TaskStep::Resend => task.update = revision,
             TaskStep::Watch => task.amend_deployment(task.update, |record| record.catch_up = Some(CatchUp::default())),
-            TaskStep::UpdateSecrets if task.is_done() => (),
+            TaskStep::UpdateSecrets | TaskStep::ReplaceErasedSecrets if task.is_done() => (),
+            TaskStep::ReplaceErasedSecrets => self.replace_erased_secrets(&mut task, revision),
             TaskStep::UpdateSecrets => self.release_secrets(&mut task, revision),
         }
         self.tasks.insert(task);

@@ -7,6 +7,7 @@ use crate::flows::options::UpgradeOptions;
 use crate::flows::record::Instance;
 use crate::flows::rollout::catch_up::CatchUps;
 use crate::flows::rollout::{RolloutState, RolloutSubject};
+use crate::flows::secrets::SecretResolver;
 use crate::flows::stops::StoppedTask;
 use crate::flows::tables::{Apps, Tasks};
 use crate::flows::tasks::Task;
@@ -25,6 +26,7 @@ pub(crate) struct NewTasks<'a> {
     apps: &'a Apps,
     tasks: &'a Tasks,
     catch_ups: CatchUps<'a>,
+    resolver: SecretResolver<'a>,
 }
 
 impl NewTasks<'_> {
@@ -56,6 +58,7 @@ impl NewTasks<'_> {
             task.set_spec(instance, number);
         }
         self.resume(instance, task);
+        self.resolver.withhold_failed_values(instance, task);
         let rollout = instance.unfinished_rollout().and_then(|rollout| match task.spec() {
             number if number == rollout.spec() => Some(rollout.revision),
             number => (number > instance.spec()).then_some(rollout.first_revision),
@@ -138,7 +141,13 @@ impl NewTasks<'_> {
 
 impl Flows {
     pub(crate) const fn new_tasks(&self) -> NewTasks<'_> {
-        NewTasks { nodes: self.nodes(), apps: &self.apps, tasks: &self.tasks, catch_ups: self.catch_ups() }
+        NewTasks {
+            nodes: self.nodes(),
+            apps: &self.apps,
+            tasks: &self.tasks,
+            catch_ups: self.catch_ups(),
+            resolver: self.resolver(),
+        }
     }
 
     /// Records the specification of a task that is ending, if a rollout has moved it past the instance's, or its

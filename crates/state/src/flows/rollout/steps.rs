@@ -76,6 +76,8 @@ pub(crate) enum TaskStep {
     Watch,
     #[serde(rename = "deliver_secrets")]
     UpdateSecrets,
+    /// Replaces only the secret values that are erased, because the other new values have failed elsewhere.
+    ReplaceErasedSecrets,
     /// Creates a task that is not exclusive.
     Add,
     Remove,

@@ -4,11 +4,11 @@
 //! A task keeps such a value until the secret changes again, because the snapshot's value may have been revoked.
 
 use crate::flows::Flows;
+use crate::flows::secrets::HeldSecrets;
 use crate::flows::secrets::resolver::SecretResolver;
 use crate::flows::tasks::Task;
 use longshore_wire::NodeId;
 use longshore_wire::task::TaskStatus;
-use std::collections::BTreeMap;
 
 impl<'a> SecretResolver<'a> {
     /// Whether a status shows secret values that a snapshot restore has lost from the cluster, and that the task's
@@ -29,30 +29,35 @@ impl<'a> SecretResolver<'a> {
         unlisted.filter_map(move |(declared, stored)| must_erase(declared, *stored).then_some(declared))
     }
 
-    /// Returns the status's task and those of its secret versions that a snapshot restore has lost, by declared name;
-    /// `None` if there are none or they are recorded already. The status must predate the restore, or it could undo a
-    /// later change.
-    fn unrecorded_secrets(self, worker: NodeId, status: &TaskStatus) -> Option<(&'a Task, BTreeMap<String, u64>)> {
+    /// Returns the status's task and what it keeps, if it has secret versions or labels that a snapshot restore has lost,
+    /// and that are not recorded yet. The status must predate the restore, or it could undo a later change.
+    fn unrecorded_secrets(self, worker: NodeId, status: &TaskStatus) -> Option<(&'a Task, HeldSecrets)> {
         let revisions = &self.nodes.cluster()?.lost_history.as_ref()?.revisions;
         let reported = status.deployment.as_ref().filter(|_| revisions.contains(&status.revision))?;
         let task = self.tasks.get(self.nodes, &status.task).filter(|task| task.node == worker && task.should_run())?;
-        let mut lost = reported.secrets.clone();
-        lost.retain(|declared, version| {
-            revisions.contains(version)
-                && self.target_version(task, declared) < revisions.start
-                && self.secret_versions(task).contains_key(declared)
-        });
-        (!lost.is_empty() && task.secrets.lost.is_empty() && self.nodes.has_deployments()).then_some((task, lost))
+        let mut held = task.secrets.clone();
+        if held.lost.is_empty() {
+            held.lost = reported.secrets.clone();
+            held.lost.retain(|declared, version| {
+                revisions.contains(version)
+                    && self.target_version(task, declared) < revisions.start
+                    && self.secret_versions(task).contains_key(declared)
+            });
+        }
+        if let Some(labels) = reported.labels.as_ref().filter(|_| !task.has_labels_since(revisions.end)) {
+            self.keep_reported_labels(task, labels, &mut held);
+        }
+        (held != task.secrets && self.nodes.has_deployments()).then_some((task, held))
     }
 }
 
 impl Flows {
-    /// Records in a worker's tasks the secret versions that the worker reports, but that a snapshot restore has lost
-    /// from the cluster.
+    /// Records in a worker's tasks the secret versions and labels that the worker reports, but that a snapshot restore
+    /// has lost from the cluster.
     pub(crate) fn record_lost_secrets(&mut self, worker: NodeId, reported: &[TaskStatus]) {
         for status in reported {
-            if let Some((task, lost)) = self.resolver().unrecorded_secrets(worker, status) {
-                self.tasks.modify(&task.instance.clone(), worker, |task| task.secrets.lost = lost);
+            if let Some((task, held)) = self.resolver().unrecorded_secrets(worker, status) {
+                self.tasks.modify(&task.instance.clone(), worker, |task| task.secrets = held);
             }
         }
     }

@@ -115,6 +115,10 @@ impl<'a> SecretResolver<'a> {
                 continue;
             }
             let stored = self.current_secret(task, declared).ok_or_else(secrets_modified)?;
+            // The worker may keep such a value until its wave, but never gets it again.
+            if self.is_of_other_site(task, stored) {
+                continue;
+            }
             self.check_recipient(stored, worker, credential)?;
             values.push((declared.clone(), stored));
         }
@@ -207,11 +211,25 @@ impl<'a> SecretResolver<'a> {
         self.previous_secret(task, declared).or_else(|| self.target_secret(task, declared))
     }
 
-    /// The value that a task keeps until its wave, unless it was erased or is for another site.
+    /// The value that a task keeps until its wave, unless it was erased. One for another site counts only while
+    /// the task keeps that site's labels too.
     pub(super) fn previous_secret(self, task: &Task, declared: &str) -> Option<&'a SecretVersion> {
         let version = *task.secrets.previous.get(declared)?;
         let (app, name) = split_declared(&task.app, declared);
-        self.secrets.find_version(app, name, self.nodes.node(task.node)?, version)
+        let own = self.secrets.find_version(app, name, self.nodes.node(task.node)?, version);
+        if task.secrets.previous_labels.is_empty() {
+            own
+        } else {
+            own.or_else(|| self.secrets.find_any_version(app, name, version))
+        }
+    }
+
+    /// Whether a value is for a site that the task's worker has left.
+    fn is_of_other_site(self, task: &Task, stored: &SecretVersion) -> bool {
+        let SecretName { app, name, .. } = &stored.secret;
+        self.nodes
+            .node(task.node)
+            .is_none_or(|node| self.secrets.find_version(app, name, node, stored.version).is_none())
     }
 
     /// The value of a declared secret that a task gets once the current secret rollout has reached it.
@@ -259,10 +277,12 @@ impl<'a> SecretResolver<'a> {
         )
     }
 
-    /// Whether a task still has an older secret value that a rollout wave can replace.
+    /// Whether a task still has an older secret value or label that a rollout wave can replace.
     pub(crate) fn awaits_secrets(self, task: &Task) -> bool {
         let mut waiting = task.secrets.previous.keys();
-        waiting.any(|declared| !self.is_withheld(task, declared)) && task.should_run() && !task.is_done()
+        let has_older =
+            !task.secrets.previous_labels.is_empty() || waiting.any(|declared| !self.is_withheld(task, declared));
+        has_older && task.should_run() && !task.is_done()
     }
 
     /// Whether a task's previous value is still valid, and its worker may not receive the newest.

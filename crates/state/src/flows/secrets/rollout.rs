@@ -1,4 +1,4 @@
-//! Rolls new secret values out in waves of their own, beside any rollout of a version.
+//! Rolls new secret values and labels out in waves of their own, beside any rollout of a version.
 //!
 //! A change first records in each affected task the value that it has ([`HeldSecrets::previous`]). A wave deletes
 //! that record, so the task gets the newest value at whichever version it runs.
@@ -17,8 +17,9 @@ use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-/// A rollout of secret values to an instance's tasks.
+/// A rollout of secret values or labels to an instance's tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretRollout {
     /// The progress of the waves. Its target is the specification that the instance had at the start.
@@ -28,9 +29,29 @@ pub struct SecretRollout {
     pub secrets: BTreeSet<String>,
     /// The instance's withdrawn secret versions after a rollback of this rollout.
     pub(crate) rollback_withdraws: BTreeSet<u64>,
+    /// The names of the labels that changed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub labels: BTreeSet<String>,
+    /// What each task that has ended before its wave had in [`HeldSecrets::previous_labels`], by its worker.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub(crate) ended_labels: Arc<BTreeMap<NodeId, HeldLabels>>,
+    /// For a rollout of labels alone: the rollout of secrets that was the last change before, which a rollback undoes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    earlier: Option<Box<Self>>,
 }
 
-/// The secret values that a task keeps although the cluster has others for it.
+/// The text of some labels, by name. See [`Labels::item`](longshore_wire::Labels::item).
+pub(crate) type HeldLabels = BTreeMap<String, String>;
+
+/// What one command has changed of an instance's values.
+pub(super) struct ValueChange {
+    pub(super) kind: SecretRolloutKind,
+    pub(super) secrets: BTreeSet<String>,
+    pub(super) labels: BTreeSet<String>,
+    pub(super) rollback_withdraws: BTreeSet<u64>,
+}
+
+/// The secret values and labels that a task keeps although the cluster has others for it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HeldSecrets {
     /// The version of each changed secret that the task keeps until its wave, by declared name.
@@ -39,6 +60,43 @@ pub(crate) struct HeldSecrets {
     /// After a restore: the version of each secret of which the worker has a newer value than the cluster.
     #[serde(rename = "lost_secrets", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) lost: BTreeMap<String, u64>,
+    /// The changed labels that the task's templates keep until its wave.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) previous_labels: HeldLabels,
+    /// After a restore: the labels of which the task has a newer value than the cluster.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) lost_labels: HeldLabels,
+}
+
+impl HeldSecrets {
+    /// Whether a wave would change any of them.
+    pub(crate) fn has_previous(&self) -> bool {
+        !self.previous.is_empty() || !self.previous_labels.is_empty()
+    }
+}
+
+impl SecretRollout {
+    /// The rollout that a rollback of secrets undoes.
+    pub fn last_of_secrets(&self) -> &Self {
+        self.earlier.as_deref().filter(|_| self.secrets.is_empty()).unwrap_or(self)
+    }
+
+    pub(crate) fn new(
+        rollout: Rollout,
+        kind: SecretRolloutKind,
+        secrets: BTreeSet<String>,
+        withdraws: BTreeSet<u64>,
+    ) -> Self {
+        Self {
+            rollout,
+            kind,
+            secrets,
+            rollback_withdraws: withdraws,
+            labels: BTreeSet::new(),
+            ended_labels: Arc::default(),
+            earlier: None,
+        }
+    }
 }
 
 /// The command that started a secret rollout.
@@ -53,12 +111,19 @@ pub enum SecretRolloutKind {
     Remove,
     /// `flow rollback` of an earlier secret rollout.
     Rollback,
+    /// A change of a worker's labels.
+    Label,
 }
 
 impl SecretRolloutKind {
     /// Whether the previous values were erased. Such a rollout stops for no failure, and cannot be rolled back.
     pub const fn erases(self) -> bool {
         matches!(self, Self::Revoke | Self::Remove)
+    }
+
+    /// Whether it brings new values, and keeps the previous ones.
+    pub(crate) const fn adds(self) -> bool {
+        matches!(self, Self::Put | Self::Label)
     }
 }
 
@@ -69,7 +134,7 @@ impl Instance {
     }
 
     /// The secret rollout, if it started after the last rollout of a specification had finished.
-    fn secret_rollout_if_latest(&self) -> Option<&SecretRollout> {
+    pub(super) fn secret_rollout_if_latest(&self) -> Option<&SecretRollout> {
         let finished_at = self.rollout.as_ref().map_or(0, |rollout| rollout.wave_revision);
         let last = self.secret_rollout.as_ref()?;
         (self.unfinished_rollout().is_none() && last.rollout.revision > finished_at).then_some(last)
@@ -80,9 +145,11 @@ impl Instance {
         self.secret_rollout_if_latest().map(|last| &last.rollout).or(self.rollout.as_ref())
     }
 
-    /// Whether a rollback would now concern secret values rather than the specification. It skips a revocation.
+    /// Whether a rollback would now concern secret values rather than the specification. It skips a revocation, and
+    /// labels.
     pub fn rolls_back_secrets(&self) -> bool {
-        self.secret_rollout_if_latest().is_some_and(|last| last.kind != SecretRolloutKind::Revoke)
+        let is_put = |last: &SecretRollout| last.kind != SecretRolloutKind::Revoke && !last.secrets.is_empty();
+        self.secret_rollout_if_latest().is_some_and(|last| is_put(last.last_of_secrets()))
     }
 }
 
@@ -90,11 +157,11 @@ impl Task {
     /// Whether the task waits for its wave of a secret rollout, or its process does not have that wave's values yet.
     pub fn has_pending_secrets(&self) -> bool {
         let is_changing = self.deployment_status().is_some_and(|reported| reported.secrets_change.is_some());
-        !self.is_done() && (!self.secrets.previous.is_empty() || self.has_secrets_in_transit() || is_changing)
+        !self.is_done() && (self.secrets.has_previous() || self.has_secrets_in_transit() || is_changing)
     }
 
     /// Sends the task its current secret values under a new revision.
-    fn update_secrets(&mut self, revision: u64) {
+    pub(super) fn update_secrets(&mut self, revision: u64) {
         let was_failing = self.is_down();
         self.reissue(revision).secret_update = Some(SecretUpdate { revision, was_failing });
     }
@@ -123,44 +190,54 @@ impl Flows {
     ) {
         self.forget_stopped_secrets((&secret.app, &secret.name), version);
         for mut instance in self.catalog().instances_using(&secret.app, &secret.name).cloned().collect::<Vec<_>>() {
-            let name = instance.name.clone();
-            let unfinished =
-                instance.secret_rollout.clone().filter(|last| last.rollout.state != RolloutState::Complete);
-            let mut secrets = BTreeSet::from([format!("{}/{}", secret.app, secret.name)]);
+            let secrets = BTreeSet::from([format!("{}/{}", secret.app, secret.name)]);
             let mut rollback_withdraws = instance.withdrawn_secrets.clone();
             rollback_withdraws.extend(version);
-            if let Some(last) = &unfinished {
-                secrets.extend(last.secrets.iter().cloned());
-                if last.kind == SecretRolloutKind::Put {
-                    rollback_withdraws.extend(&last.rollback_withdraws);
-                }
-            }
             instance.withdrawn_secrets.retain(|withdrawn| Some(*withdrawn) != version);
             self.instances
                 .modify(&instance.name, |stored| stored.withdrawn_secrets.clone_from(&instance.withdrawn_secrets));
-            if !self.record_previous_secrets(ctx, before, &instance, kind) {
-                continue;
+            if self.record_previous_secrets(ctx, before, &instance, kind) {
+                self.roll_out_values(
+                    ctx,
+                    instance,
+                    ValueChange { kind, secrets, labels: BTreeSet::new(), rollback_withdraws },
+                );
             }
-            match instance.running_secret_rollout() {
-                // Starting over would skip the evaluation of the current wave.
-                Some(running) if kind == SecretRolloutKind::Put && running.kind != SecretRolloutKind::Rollback => {
-                    let merged = SecretRollout { secrets, rollback_withdraws, ..running.clone() };
-                    self.instances.modify(&instance.name, |stored| stored.secret_rollout = Some(merged));
-                }
-                _ => {
-                    let mut rollout = self.new_secret_rollout(ctx, &instance);
-                    if let Some(last) = unfinished.filter(|_| kind == SecretRolloutKind::Put) {
-                        rollout.first_revision = last.rollout.first_revision;
-                    }
-                    self.start_secret_rollout(
-                        ctx,
-                        instance,
-                        SecretRollout { rollout, kind, secrets, rollback_withdraws },
-                    );
-                }
-            }
-            self.outdate_plans(ctx, &name);
         }
+    }
+
+    /// Adds a change to the instance's running rollout, or starts one that takes over what the last one has left.
+    pub(super) fn roll_out_values(&mut self, ctx: ApplyContext, instance: Instance, change: ValueChange) {
+        let ValueChange { kind, mut secrets, mut labels, mut rollback_withdraws } = change;
+        let name = instance.name.clone();
+        let unfinished = instance.secret_rollout.clone().filter(|last| last.rollout.state != RolloutState::Complete);
+        if let Some(last) = &unfinished {
+            secrets.extend(last.secrets.iter().cloned());
+            labels.extend(last.labels.iter().cloned());
+            if last.kind.adds() {
+                rollback_withdraws.extend(&last.rollback_withdraws);
+            }
+        }
+        match instance.running_secret_rollout() {
+            // Starting over would skip the evaluation of the current wave.
+            Some(running) if kind.adds() && running.kind != SecretRolloutKind::Rollback => {
+                let merged = SecretRollout { secrets, labels, rollback_withdraws, ..running.clone() };
+                self.instances.modify(&name, |stored| stored.secret_rollout = Some(merged));
+            }
+            _ => {
+                let mut rollout = self.new_secret_rollout(ctx, &instance);
+                if let Some(last) = unfinished.filter(|_| kind.adds()) {
+                    rollout.first_revision = last.rollout.first_revision;
+                }
+                let earlier = instance.secret_rollout_if_latest().map(SecretRollout::last_of_secrets);
+                let earlier = earlier.filter(|earlier| secrets.is_empty() && !earlier.secrets.is_empty());
+                let earlier = earlier.map(|earlier| Box::new(SecretRollout { earlier: None, ..earlier.clone() }));
+                let new =
+                    SecretRollout { labels, earlier, ..SecretRollout::new(rollout, kind, secrets, rollback_withdraws) };
+                self.start_secret_rollout(ctx, instance, new);
+            }
+        }
+        self.outdate_plans(ctx, &name);
     }
 
     /// Returns an instance to the secret values that it had before its last secret rollout.
@@ -170,7 +247,9 @@ impl Flows {
         mut instance: Instance,
         mut rollout: Rollout,
     ) -> Outcome {
-        let Some(last) = instance.secret_rollout.clone() else { return Ok(Reply::Done) };
+        let Some(last) = instance.secret_rollout.as_ref().map(|last| last.last_of_secrets().clone()) else {
+            return Ok(Reply::Done);
+        };
         let name = instance.name.clone();
         if last.kind.erases() {
             let message = format!(
@@ -189,11 +268,7 @@ impl Flows {
         let kind = SecretRolloutKind::Rollback;
         self.record_previous_secrets(ctx, &before, &instance, kind);
         rollout.is_rollback = true;
-        self.start_secret_rollout(
-            ctx,
-            instance,
-            SecretRollout { rollout, kind, secrets: last.secrets, rollback_withdraws },
-        );
+        self.start_secret_rollout(ctx, instance, SecretRollout::new(rollout, kind, last.secrets, rollback_withdraws));
         Ok(Reply::Done)
     }
 
@@ -216,6 +291,9 @@ impl Flows {
         let stored: BTreeSet<u64> = self.secrets.versions().map(|secret| secret.version).collect();
         instance.withdrawn_secrets.retain(|version| stored.contains(version));
         new.rollback_withdraws.retain(|version| stored.contains(version));
+        if let Some(last) = instance.secret_rollout.as_ref().filter(|last| last.holds_values_back()) {
+            new.ended_labels = Arc::clone(&last.ended_labels);
+        }
         instance.secret_rollout = Some(new);
         if self.nodes().has_legacy_rollouts() {
             return self.legacy_mut().end_secret_wave(ctx, instance, &WaveResult::default());
@@ -288,14 +366,27 @@ impl Flows {
         if current.rollout.state != RolloutState::Running || current.kind.erases() {
             return None;
         }
-        let is_untried = current.rollout.succeeded == 0 && current.kind == SecretRolloutKind::Put;
+        let is_untried = current.rollout.succeeded == 0 && current.kind.adds();
         self.instance_wait_reason(instance, is_untried)
     }
 
     /// Gives a task the newest values. It keeps a previous one only if its worker may not receive the newest.
     pub(crate) fn release_secrets(&self, task: &mut Task, revision: u64) {
         let earlier = task.clone();
-        task.secrets.previous.retain(|declared, _| self.resolver().is_withheld(&earlier, declared));
+        task.secrets.previous_labels.clear();
+        let relabelled = task.clone();
+        task.secrets.previous.retain(|declared, _| self.resolver().is_withheld(&relabelled, declared));
+        if earlier.secrets.previous.is_empty() && earlier.secrets.has_previous() {
+            task.update_secrets(revision);
+        } else {
+            self.update_changed_secrets(task, revision);
+        }
+    }
+
+    /// Replaces only the values that were revoked or removed.
+    pub(crate) fn replace_erased_secrets(&self, task: &mut Task, revision: u64) {
+        let earlier = task.clone();
+        task.secrets.previous.retain(|declared, _| self.resolver().previous_secret(&earlier, declared).is_some());
         self.update_changed_secrets(task, revision);
     }
 
@@ -311,7 +402,7 @@ impl Flows {
     }
 
     /// Sends new values to the tasks on `workers` whose secrets have changed since `before` without a rollout, because
-    /// of a label or a credential.
+    /// of a credential, or a label that does not travel in waves.
     pub(crate) fn refresh_secrets(&mut self, ctx: ApplyContext, before: &Self, workers: &[NodeId]) {
         if !self.nodes().has_deployments() {
             return self.legacy_mut().refresh_pinned_secrets(ctx, before, workers);
@@ -319,6 +410,11 @@ impl Flows {
         let tasks = workers.iter().flat_map(|worker| self.tasks.desired_on(*worker));
         for mut task in tasks.filter(|task| !task.is_done() && !task.unconfirmed).cloned().collect::<Vec<_>>() {
             let Some(earlier) = before.tasks.at(&task.instance, task.node) else { continue };
+            if self.resolver().gets_labels_in_waves(task.node)
+                && self.nodes().has_other_labels(before.nodes(), task.node)
+            {
+                continue;
+            }
             let versions = before.resolver().secret_versions(earlier);
             let stored = task.secrets.previous.clone();
             // Its worker has already erased the values, and a new revision would make an older worker run it again.

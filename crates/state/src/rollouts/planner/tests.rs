@@ -30,6 +30,7 @@ fn waiting(sites: &[&'static str], batch: usize) -> Input<'static> {
         returning: Vec::new(),
         preflight: None,
         moves: Stage::Passed,
+        halt: None,
     }
 }
 

@@ -1,24 +1,58 @@
-//! What a task needs to get the newest secret values.
+//! What a task needs to get the newest secret values and labels.
 
 use super::{Need, RolloutView};
-use crate::flows::rollout::{Baseline, RolloutSubject, TurnResult};
+use crate::flows::rollout::{Baseline, RolloutState, RolloutSubject, TurnResult};
+use crate::flows::secrets::Halt;
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::rollouts::planner::Position;
 use crate::rollouts::stage::{Attempt, Skip, Stage};
 use crate::timers::Timers;
+use longshore_wire::NodeId;
+use longshore_wire::level::VALUE_WAVES;
 use longshore_wire::verdict::Verdict;
 
 impl RolloutView<'_> {
     pub(super) fn secrets_need(&self, task: &Task, node: &Node) -> Need {
         let flows = &self.state.flows;
-        match self.rollout {
-            Some(_) if flows.resolver().awaits_secrets(task) => Need::Change,
-            None if flows.legacy().must_catch_up_secrets(self.instance, task, node) => Need::Change,
-            _ if self.turn(task).is_some() => Need::Sent,
-            _ if self.waves.is_none() && secrets_revision(task).is_some() => Need::Sent,
-            _ => Need::Nothing,
+        let is_due = match self.rollout {
+            Some(_) => flows.resolver().awaits_secrets(task),
+            // A fix also reaches a broken task that was offline until its rollout had failed.
+            None if flows.verdicts().fails_with_values(task) && self.waves.is_none() => {
+                flows.resolver().awaits_secrets(task) && !node.is_disconnected()
+            }
+            None => flows.legacy().must_catch_up_secrets(self.instance, task, node),
+        };
+        if is_due && (!self.holds_values_back(task) || flows.resolver().has_erased_secret(task)) {
+            Need::Change
+        } else if self.turn(task).is_some() || (self.waves.is_none() && secrets_revision(task).is_some()) {
+            Need::Sent
+        } else {
+            Need::Nothing
         }
+    }
+
+    /// Whether a task gets no new values, apart from the replacements of erased ones.
+    pub(in crate::rollouts) fn holds_values_back(&self, task: &Task) -> bool {
+        let last = self.instance.secret_rollout.as_ref();
+        let has_failed =
+            self.state.level() >= VALUE_WAVES && last.is_some_and(|it| it.rollout.state == RolloutState::Failed);
+        (has_failed || self.halt().is_some()) && !self.state.flows.verdicts().fails_with_values(task)
+    }
+
+    /// See [`Input::halt`](crate::rollouts::planner::Input::halt). A revocation has done its work without those tasks.
+    pub(super) fn halt_reason(&self) -> Option<(NodeId, &'static str)> {
+        if self.subject != RolloutSubject::Secrets || self.is_revoking() {
+            return None;
+        }
+        let (flows, halt) = (&self.state.flows, self.halt()?);
+        let is_left = flows.placed_tasks(self.instance).any(|(task, _)| flows.resolver().awaits_secrets(task));
+        is_left.then_some((halt.worker, Halt::REASON))
+    }
+
+    fn halt(&self) -> Option<&Halt> {
+        let flows = &self.state.flows;
+        self.halt.get_or_init(|| flows.resolver().halt(self.instance, flows.verdicts())).as_ref()
     }
 
     pub(super) fn secrets_stage(&self, attempt: Attempt, timers: &mut Timers) -> Stage {
@@ -55,6 +89,7 @@ impl RolloutView<'_> {
     pub(super) fn is_catching_up_secrets(&self, task: &Task, node: &Node) -> bool {
         let flows = &self.state.flows;
         flows.legacy().must_catch_up_secrets(self.instance, task, node)
+            && !self.holds_values_back(task)
             && flows.catch_ups().halted_rollout(self.instance, RolloutSubject::Secrets).is_none()
     }
 

@@ -1,5 +1,6 @@
 //! Tests of deployments: staging, the switch and the task file.
 
+mod labels;
 mod projects;
 mod secrets;
 mod trials;
@@ -176,7 +177,7 @@ fn old_process_runs_until_the_new_version_is_downloaded_and_prepared() {
     let mut site = Site::running(deployment(1, 1));
     site.archives.remove(&Digest([2; 32]));
     site.prepare_error = Some("no label");
-    site.deploy(deployment(2, 5));
+    site.deploy(labels::with_template(deployment(2, 5)));
     assert_eq!((site.status().revision, site.status().state), (5, TaskState::Running));
     for (elapsed, bytes) in [(0, 100), (5000, 5100), (6000, 9000)] {
         site.machine.inputs.record_download(bytes, 10_000, site.now + elapsed);
@@ -191,7 +192,7 @@ fn old_process_runs_until_the_new_version_is_downloaded_and_prepared() {
 
     site.prepare_error = None;
     site.is_slow_to_stop = true;
-    site.machine.specs.labels_changed();
+    site.machine.specs.observe_labels("printer=1".parse().unwrap());
     site.settle();
     assert_eq!(
         (site.phase(), site.progress().version, site.progress().started_revision),
@@ -200,19 +201,6 @@ fn old_process_runs_until_the_new_version_is_downloaded_and_prepared() {
     site.exit(143);
     assert_eq!((site.phase(), site.progress().version, site.progress().started_revision), (None, 2, 5));
     assert_eq!((site.status().restarts, site.progress().last_good_version), (0, Some(1)));
-}
-
-#[test]
-fn result_of_a_preparation_with_earlier_labels_is_ignored() {
-    let mut machine = Site::running(deployment(1, 1)).machine;
-    machine.deploy(deployment(2, 5), 20_000);
-    tick(&mut machine, 20_000);
-    let id = machine.specs.prepare_jobs().next().unwrap().id;
-    machine.specs.labels_changed();
-    tick(&mut machine, 20_000);
-    machine.specs.finish_preparation(id, Ok(()), 20_000);
-    tick(&mut machine, 20_000);
-    assert_eq!((stop_deadlines(&machine), machine.specs.prepare_jobs().count()), (None, 1));
 }
 
 #[test]

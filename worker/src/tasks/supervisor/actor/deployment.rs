@@ -3,10 +3,11 @@
 use crate::tasks::machine::{Environment, PrepareJob, TaskMachine};
 use crate::tasks::process::clock::unix_ms;
 use crate::tasks::setup::Context;
-use crate::tasks::setup::prepare::{PrepareError, prepare};
+use crate::tasks::setup::prepare::{PrepareError, prepare, renders_to};
 use longshore_archive::LocalZone;
 use longshore_spawn::JoinSet;
 use longshore_wire::data::DataNote;
+use longshore_wire::task::TaskSpec;
 use longshore_wire::{Digest, Labels};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ pub(super) struct DeploymentDriver {
     preparations: BTreeMap<u64, RunningPreparation>,
     /// The download of the active specification's lost archive.
     restore: Option<(Digest, JoinSet<()>)>,
-    /// Signals label changes, after which the preparations are repeated.
+    /// Signals changes of the worker's labels.
     labels: watch::Receiver<Labels>,
     /// What the prepared adoption will change.
     pub(super) note: Option<DataNote>,
@@ -32,16 +33,24 @@ pub(super) struct DeploymentDriver {
 
 /// A preparation in progress.
 struct RunningPreparation {
-    result: oneshot::Receiver<Result<Option<String>, PrepareError>>,
+    result: oneshot::Receiver<Result<Prepared, PrepareError>>,
     /// Counts the progress messages of an image pull.
     pull_progress: Arc<AtomicU64>,
     /// The background task, which is aborted on drop.
     _task: JoinSet<()>,
 }
 
+enum Prepared {
+    /// The specification can start. The text says what an adoption would change.
+    Startable(Option<String>),
+    /// The current run renders the same with the new labels, and need not restart.
+    Unchanged,
+}
+
 impl DeploymentDriver {
     pub(super) fn new(context: &Arc<Context>) -> Self {
-        let labels = context.sockets.labels().changes();
+        let mut labels = context.sockets.labels().changes();
+        labels.mark_changed();
         Self { context: Arc::clone(context), preparations: BTreeMap::new(), restore: None, labels, note: None }
     }
 
@@ -50,7 +59,7 @@ impl DeploymentDriver {
     pub(super) fn feed(&mut self, machine: &mut TaskMachine, offline_since: Option<u64>, now: u64) {
         if self.labels.has_changed().unwrap_or(false) {
             self.labels.mark_unchanged();
-            machine.specs.labels_changed();
+            machine.specs.observe_labels(self.context.sockets.labels().merged());
         }
         self.collect_results(machine, now);
         let archives = &self.context.archives;
@@ -71,11 +80,15 @@ impl DeploymentDriver {
         }
     }
 
-    /// Starts the jobs that the state machine requires, and cancels all others.
-    pub(super) fn update_jobs(&mut self, machine: &TaskMachine) {
+    /// Starts the jobs that the state machine requires, and cancels all others. `rendered` is the fingerprint of the
+    /// current run's templates.
+    pub(super) fn update_jobs(&mut self, machine: &TaskMachine, rendered: Option<Digest>) {
         self.preparations.retain(|id, _| machine.specs.prepare_jobs().any(|job| job.id == *id));
         for job in machine.specs.prepare_jobs() {
-            self.preparations.entry(job.id).or_insert_with(|| RunningPreparation::start(job, &self.context));
+            self.preparations.entry(job.id).or_insert_with(|| {
+                let run = if job.is_active { machine.relabelled_run().zip(rendered) } else { None };
+                RunningPreparation::start(job, run, &self.context)
+            });
         }
         if !machine.specs.is_hand_run() || !self.preparations.is_empty() {
             self.note = None;
@@ -93,7 +106,8 @@ impl DeploymentDriver {
             job.record_pull(preparation.pull_progress.load(Ordering::Relaxed), now);
             match preparation.result.try_recv() {
                 Err(oneshot::error::TryRecvError::Empty) => return true,
-                Ok(Ok(note)) => {
+                Ok(Ok(Prepared::Unchanged)) => machine.keep_run(*id),
+                Ok(Ok(Prepared::Startable(note))) => {
                     self.note = note.map(DataNote::new);
                     machine.specs.finish_preparation(*id, Ok(()), now);
                 }
@@ -114,14 +128,24 @@ impl DeploymentDriver {
 }
 
 impl RunningPreparation {
-    fn start(job: PrepareJob, context: &Arc<Context>) -> Self {
+    /// `run` is the current run with new labels, and the fingerprint of its templates with the old ones.
+    fn start(job: PrepareJob, run: Option<(TaskSpec, Digest)>, context: &Arc<Context>) -> Self {
         let (sender, result) = oneshot::channel();
         let wakeup = context.sockets.supervisor_wakeup();
         let pull_progress = Arc::default();
-        let preparation = prepare((job.spec.clone(), job.is_hand_run), Arc::clone(context), Arc::clone(&pull_progress));
+        let preparation = prepare((job.spec(), job.is_hand_run), Arc::clone(context), Arc::clone(&pull_progress));
+        let context = Arc::clone(context);
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let _ = sender.send(preparation.await);
+            let is_unchanged = match run {
+                Some((spec, fingerprint)) => renders_to(spec, fingerprint, context).await,
+                None => false,
+            };
+            let _ = sender.send(if is_unchanged {
+                Ok(Prepared::Unchanged)
+            } else {
+                preparation.await.map(Prepared::Startable)
+            });
             wakeup.notify_one();
         });
         Self { result, pull_progress, _task: task }

@@ -15,14 +15,14 @@ use crate::tasks::process::blocking;
 use crate::tasks::process::clock::{boot_ms, unix_ms};
 use crate::tasks::process::lifecycle::{DesiredState, RunOutcome};
 use crate::tasks::runtimes::error::SpawnError;
-use crate::tasks::setup::spawn::{build_plan, render_templates};
+use crate::tasks::setup::spawn::build_plan;
 use crate::tasks::setup::{Context, render, secrets};
 use crate::tasks::supervisor::health::HealthMonitor;
 use crate::tasks::supervisor::record;
 use longshore_spawn::JoinSet;
 use longshore_wire::delivery::{Backlog, Blockage};
 use longshore_wire::task::{TaskSpec, TaskState};
-use longshore_wire::{Digest, Labels, TaskId};
+use longshore_wire::{Digest, TaskId};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -62,8 +62,6 @@ pub(super) struct Task {
     guard: Option<(watch::Sender<DesiredState>, watch::Receiver<GuardUpdate>)>,
     /// The fingerprint of the templates as rendered for the current run.
     render_fingerprint: Option<Digest>,
-    /// Signals label changes, after which the templates are rendered again.
-    labels: watch::Receiver<Labels>,
     /// The versions of the secrets that the rendered files on disk may contain.
     rendered_secrets: BTreeMap<String, u64>,
     pub(super) deployment: DeploymentDriver,
@@ -94,7 +92,6 @@ impl Task {
             pending_claim: None,
             guard: None,
             render_fingerprint: None,
-            labels: context.sockets.labels().changes(),
             rendered_secrets,
             deployment: DeploymentDriver::new(context),
             project: ProjectDriver::new(context, &id, services.log()),
@@ -119,8 +116,6 @@ impl Task {
         self.log_lines = Some(log_sender);
         if running {
             self.render_fingerprint = self.context.guard(&task).read_plan().and_then(|plan| plan.rendered);
-            // The configured labels may have changed across the restart.
-            self.labels.mark_changed();
             self.reopen_socket();
         } else {
             run.mark_guard_lost();
@@ -137,28 +132,6 @@ impl Task {
             && let Err(error) = self.open_socket()
         {
             tracing::error!(task = %self.id(), %error, "cannot create the app socket");
-        }
-    }
-
-    /// Renders the templates again after a label change, and restarts the run if the result differs. If rendering
-    /// fails, the run continues and the task's status reports the error.
-    pub(super) async fn handle_label_change(&mut self) {
-        if self.machine.defers_label_change() || !self.labels.has_changed().unwrap_or(false) {
-            return;
-        }
-        self.labels.mark_unchanged();
-        if self.machine.run().is_none() {
-            return self.machine.process.retry_now();
-        }
-        let (Some(run), Some(_)) = (self.machine.process.lasting_run(), self.render_fingerprint) else { return };
-        let spec = run.spec().clone();
-        let context = Arc::clone(&self.context);
-        let Ok(result) = blocking(move || Ok(render_templates(&spec, &context))).await else { return };
-        if result.as_ref().is_ok_and(|new| render::fingerprint(new) != self.render_fingerprint) {
-            self.machine.process.restart_for_labels(boot_ms());
-        }
-        if let Some(run) = self.machine.run_mut() {
-            run.render_error = result.map_or_else(|error| Some(format!("the templates fail to render with the new labels, so the task keeps its old values and cannot restart: {error}")), |rendered| rendered.warning);
         }
     }
 
@@ -217,7 +190,7 @@ impl Task {
             // The reason may quote the output of a check, which must not forge further lines.
             let _ = log.try_send(format!("stopping the task: {}", reason.replace(char::is_control, " ")));
         }
-        self.deployment.update_jobs(&self.machine);
+        self.deployment.update_jobs(&self.machine, self.render_fingerprint);
         self.archive_check
             .take_if(|(digest, _)| action != Some(Action::Start) || *digest != self.machine.spec().digest);
         action

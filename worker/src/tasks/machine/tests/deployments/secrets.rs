@@ -53,7 +53,6 @@ fn missing_value_stops_no_process_and_starts_none() {
     let mut site = Site::running(with_secret(deployment(1, 1), 1));
     site.deploy(with_secret(deployment(1, 5), NO_SECRET_VALUE));
     assert_eq!((site.status().state, site.secrets_phase()), (TaskState::Running, Some(Phase::PrepareFailed)));
-    assert!(site.machine.defers_label_change());
     site.reboot();
     assert_eq!((site.status().state, &site.starts[..]), (TaskState::Pending, &[1][..]));
     site.deploy(with_secret(deployment(1, 6), 2));

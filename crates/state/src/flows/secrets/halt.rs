@@ -1,0 +1,95 @@
+//! Keeps values that have failed from reaching further tasks, whichever command or event would bring them.
+
+use super::rollout::{SecretRollout, SecretRolloutKind};
+use crate::flows::record::Instance;
+use crate::flows::rollout::{Baseline, RolloutState, Turn, TurnResult};
+use crate::flows::secrets::resolver::SecretResolver;
+use crate::flows::tasks::Task;
+use crate::flows::verdict::Verdicts;
+use longshore_wire::deployment::Phase;
+use longshore_wire::level::VALUE_WAVES;
+use longshore_wire::secret::split_declared;
+use longshore_wire::{NodeId, TaskId};
+
+/// More tasks of an instance have failed with new values than `max_failures` allows, and have not recovered. Until they
+/// do, only they get further values.
+#[derive(Debug, Clone)]
+pub(crate) struct Halt {
+    /// One of those tasks.
+    pub(crate) task: TaskId,
+    pub(crate) worker: NodeId,
+}
+
+impl Halt {
+    /// Continues a sentence that starts with the task's name.
+    pub(crate) const REASON: &str = "still fails with new values, so the other tasks keep theirs";
+}
+
+impl SecretRollout {
+    /// Whether it has failed, or has too many failures for the other tasks to catch up.
+    pub(crate) fn holds_values_back(&self) -> bool {
+        self.rollout.state == RolloutState::Failed || self.rollout.failures > self.rollout.options.max_failures
+    }
+}
+
+impl Verdicts<'_> {
+    /// Whether a task worked until a wave gave it new secret values or labels, and has not worked with any since.
+    pub(crate) fn fails_with_values(self, task: &Task) -> bool {
+        let Some(Turn { baseline: Baseline::Working, result, recovered_ms: None, .. }) = task.turns.secrets else {
+            return false;
+        };
+        let change = task.deployment_status().and_then(|reported| reported.secrets_change.as_ref());
+        let is_unprepared = change.is_some_and(|change| change.phase == Phase::PrepareFailed);
+        let is_down = match result {
+            Some(TurnResult::Failed) => !self.works(task),
+            None => self.of(task).is_failing(),
+            Some(_) => return false,
+        };
+        task.should_run() && (is_down || is_unprepared)
+    }
+}
+
+impl SecretResolver<'_> {
+    /// A rollback is never halted, because it returns to values that have worked.
+    pub(crate) fn halt(self, instance: &Instance, verdicts: Verdicts<'_>) -> Option<Halt> {
+        let last = instance.secret_rollout.as_ref().filter(|last| last.kind != SecretRolloutKind::Rollback)?;
+        if self.nodes.level() < VALUE_WAVES {
+            return None;
+        }
+        let mut failing = self.tasks.assigned(instance).filter(|task| verdicts.fails_with_values(task));
+        let task = failing.nth(last.rollout.options.max_failures)?;
+        Some(Halt { task: task.id.clone(), worker: task.node })
+    }
+
+    /// Gives a new task the values from before those that have failed on other tasks.
+    pub(crate) fn withhold_failed_values(self, instance: &Instance, task: &mut Task) {
+        let Some((last, node)) = instance.secret_rollout.as_ref().zip(self.nodes.node(task.node)) else { return };
+        let is_unproven = last.holds_values_back() || last.rollout.state == RolloutState::Running;
+        if self.gets_labels_in_waves(task.node)
+            && is_unproven
+            && let Some(labels) = last.ended_labels.get(&task.node)
+        {
+            let (current, usage) = (node.merged_labels(), self.label_use(task));
+            // Previous labels would admit the previous site's secret values, which a new task must not get.
+            let own = task.secrets.previous.keys().filter(|declared| self.previous_secret(task, declared).is_some());
+            let own = Vec::from_iter(own.cloned());
+            task.secrets.previous.retain(|declared, _| own.contains(declared));
+            task.secrets.previous_labels.clone_from(labels);
+            task.secrets.previous_labels.retain(|name, text| usage.includes(name) && current.item(name) != text);
+        }
+        if self.nodes.level() < VALUE_WAVES || !last.kind.adds() || !last.holds_values_back() {
+            return;
+        }
+        for declared in self.apps.declared_secrets(instance, task.version) {
+            let (app, name) = split_declared(&task.app, declared);
+            let worked = self.secrets.resolve_newest(app, name, node, &last.rollback_withdraws);
+            // A site's first value is not replaced by the app-wide one, which may be a mere sample.
+            if let Some((worked, newest)) = worked.zip(self.target_secret(task, declared))
+                && worked.secret == newest.secret
+                && worked.version < newest.version
+            {
+                task.secrets.previous.entry(declared.clone()).or_insert(worked.version);
+            }
+        }
+    }
+}

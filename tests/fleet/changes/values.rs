@@ -1,0 +1,135 @@
+//! A wrong label or secret value reaches one wave, however many commands follow.
+
+use crate::harness::changes::{Fleet, assert_mentions};
+use crate::harness::process::{stderr, wait_feature_level, wait_for};
+use crate::harness::secrets::{put, try_put, wait_task};
+use std::fs;
+
+const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
+/// Records its values in the file `till-NODE`, and crashes if one of them is `wrong`.
+const SCRIPT: &str = r#"#!/bin/sh
+values="$(cat $LONGSHORE_CONFIG/vat) $DB $CARD"
+echo $$ >$DIR/till-$LONGSHORE_NODE.pid
+echo $values >>$DIR/till-$LONGSHORE_NODE
+case $values in *wrong*) exit 1;; esac
+exec sleep 600
+"#;
+const FLOW: &str =
+    "secrets = ['db', 'card']\nenv.DB = '{{ secrets.db }}'\nenv.CARD = '{{ secrets.card }}'\nfiles.vat = 'vat.j2'\n";
+
+fn start_tills() -> Fleet {
+    let fleet = Fleet::start(WORKERS.len(), "");
+    wait_feature_level(&fleet.cli);
+    fleet.run("node label --where role=worker vat=19", 0);
+    put(&fleet.cli, &["till/db"], "db1");
+    put(&fleet.cli, &["till/card"], "card1");
+    let dir = fleet.write_app("till", SCRIPT, FLOW);
+    fs::write(dir.join("vat.j2"), "{{ labels.vat }}").unwrap();
+    fleet.run(&format!("app deploy {}", dir.display()), 0);
+    fleet.run("flow start till --batch 1 --min-ready 2s --wait", 0);
+    fleet
+}
+
+fn last_start(fleet: &Fleet, worker: &str) -> String {
+    fleet.starts(&format!("till-{worker}")).pop().unwrap()
+}
+
+/// The workers on which a process has started with a wrong value.
+fn reached(fleet: &Fleet) -> Vec<&'static str> {
+    let has_wrong = |worker: &&str| fleet.starts(&format!("till-{worker}")).iter().any(|line| line.contains("wrong"));
+    WORKERS.into_iter().filter(has_wrong).collect()
+}
+
+fn drain_and_return(fleet: &Fleet, worker: &str) {
+    fleet.run(&format!("node drain {worker}"), 0);
+    let starts = fleet.starts(&format!("till-{worker}")).len();
+    fleet.run(&format!("node ready {worker}"), 0);
+    wait_start(fleet, worker, starts + 1);
+    wait_task(&fleet.cli, "till", worker, |task| task["state"] == "running");
+}
+
+fn wait_start(fleet: &Fleet, worker: &str, count: usize) {
+    wait_for("the till to start", || {
+        let starts = fleet.starts(&format!("till-{worker}"));
+        if starts.len() >= count { Ok(()) } else { Err(format!("{starts:?}")) }
+    });
+}
+
+#[test]
+fn a_wrong_label_stops_after_one_wave_and_its_correction_reaches_every_till() {
+    let mut fleet = start_tills();
+    assert_mentions(&fleet.run("node label --where role=worker rack=7 --dry-run", 0), &["no task is affected"]);
+    fleet.run("node label --where role=worker rack=7 --wait", 0);
+    assert!(fleet.instance("till")["secret_rollout"].is_null());
+
+    let output = fleet.run("node label --where role=worker vat=wrong --wait", 1);
+    assert_mentions(&output, &["the label vat", "`longshore node label` with a corrected value"]);
+    let [broken] = reached(&fleet)[..] else { panic!("{:?}", reached(&fleet)) };
+    assert_mentions(&fleet.run("node label --where role=worker vat=wrong", 0), &["still fails with new values"]);
+    assert_mentions(&fleet.run("flow rollback till", 4), &["its last change is a label"]);
+    assert_mentions(&fleet.run("status", 1), &["the rollout of label vat failed", "an older value of label vat"]);
+
+    let spared = Vec::from_iter((0..WORKERS.len()).filter(|index| WORKERS[*index] != broken));
+    drain_and_return(&fleet, WORKERS[spared[0]]);
+    fleet.reboot(spared[1]);
+    wait_start(&fleet, WORKERS[spared[1]], 2);
+    assert_eq!(reached(&fleet), [broken]);
+
+    wait_task(&fleet.cli, "till", WORKERS[spared[1]], |task| task["state"] == "running");
+    fleet.run("node label --where role=worker vat=7 --wait", 0);
+    assert_eq!(WORKERS.map(|worker| last_start(&fleet, worker)), ["7 db1 card1"; 3]);
+}
+
+#[test]
+fn a_till_whose_label_is_removed_starts_with_the_one_that_it_last_ran_with() {
+    let mut fleet = start_tills();
+    assert_mentions(&fleet.run("node label w1 vat- --wait", 1), &["vat.j2:1"]);
+    fleet.single.control.kill();
+    fleet.reboot(0);
+    wait_start(&fleet, "w1", 2);
+    assert_eq!(fleet.starts("till-w1"), ["19 db1 card1"; 2]);
+}
+
+#[test]
+fn a_failed_secret_value_reaches_no_further_till_by_any_command() {
+    let fleet = start_tills();
+    assert_eq!(try_put(&fleet.cli, &["till/db", "--wait"], "wrong").status.code(), Some(1));
+    let [broken] = reached(&fleet)[..] else { panic!("{:?}", reached(&fleet)) };
+    let spared = WORKERS.into_iter().find(|worker| *worker != broken).unwrap();
+
+    let repeated = try_put(&fleet.cli, &["till/db", "--wait"], "wrong");
+    assert_eq!(repeated.status.code(), Some(1));
+    assert_mentions(&stderr(&repeated), &["still fails with new values", "correct its value"]);
+    assert_eq!(try_put(&fleet.cli, &["till/card", "--wait"], "card2").status.code(), Some(1));
+    fleet.run(&format!("node label {spared} vat=7 --wait"), 1);
+    drain_and_return(&fleet, spared);
+    try_put(&fleet.cli, &["till/card", "--revoke", "--wait"], "card3");
+    assert_eq!((reached(&fleet), last_start(&fleet, spared)), (vec![broken], "19 db1 card3".to_owned()));
+
+    put(&fleet.cli, &["till/db", "--wait"], "db2");
+    assert_eq!([broken, spared].map(|worker| last_start(&fleet, worker)), ["19 db2 card3", "7 db2 card3"]);
+}
+
+#[test]
+fn a_restore_leaves_a_till_its_newer_label() {
+    let mut fleet = start_tills();
+    let [snapshot, key, restored] = ["before.snap", "key", "restored"].map(|name| fleet.path(name));
+    fleet.run(&format!("secret key save {}", key.display()), 0);
+    fleet.run(&format!("snapshot save {}", snapshot.display()), 0);
+    fleet.run("node label w1 vat=7 --wait", 0);
+    fleet.run(&format!("snapshot restore {} --data {}", snapshot.display(), restored.display()), 0);
+    fleet.single.restart_on(&restored);
+    fleet.cli = fleet.single.cli();
+    fleet.run(&format!("secret key load {}", key.display()), 0);
+    let wait_advice = |is_listed: bool| {
+        wait_for("the advice to change", || {
+            let status = String::from_utf8_lossy(&fleet.cli.run(&["status"]).stdout).into_owned();
+            if status.contains("`longshore node label w1 vat=7`") == is_listed { Ok(()) } else { Err(status) }
+        });
+    };
+    wait_advice(true);
+    put(&fleet.cli, &["till/card", "--wait"], "card2");
+    fleet.run("node label w1 vat=7 --wait", 0);
+    wait_advice(false);
+    assert_eq!(fleet.starts("till-w1"), ["19 db1 card1", "7 db1 card1", "7 db1 card2"]);
+}
