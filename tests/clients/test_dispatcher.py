@@ -45,9 +45,10 @@ class Dispatcher(unittest.TestCase):
         return {entry["key"].rpartition("/")[2]: json.loads(entry["value"]) for entry in entries}
 
     def submit(self, count: int) -> None:
+        """A job's number is both its id and its input, which `keys` can therefore parse."""
         for number in range(len(self.jobs), len(self.jobs) + count):
-            self.cluster.api(f"PUT /v1/kv/apps/dispatcher/queue/job-{number}", f"job-{number}", at=self.at)
-            self.jobs.append(f"job-{number}")
+            self.cluster.api(f"PUT /v1/kv/apps/dispatcher/queue/{number}", str(number), at=self.at)
+            self.jobs.append(str(number))
 
     def wait_managed_by_owners(self, controls: set[str]) -> dict[str, str]:
         """Waits until each worker's dispatcher is that of its owner, which is one of `controls`."""
@@ -63,8 +64,8 @@ class Dispatcher(unittest.TestCase):
     def wait_done(self) -> None:
         expected = {job: hashlib.sha256(job.encode()).hexdigest() for job in self.jobs}
         wait_for("the jobs", lambda: {job: it["result"] for job, it in self.keys("done").items()} == expected)
+        wait_for("the last events", lambda: not any(map(self.keys, ("queue", "assigned", "events"))))
         self.assertEqual(sum(state["finished"] for state in self.keys("workers").values()), len(self.jobs))
-        self.assertEqual([self.keys(prefix) for prefix in ("queue", "assigned", "events")], [{}] * 3)
 
     def guards(self, name: str) -> list[int]:
         data = f"{self.cluster.nodes[name].data}/"
