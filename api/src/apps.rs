@@ -20,6 +20,23 @@ routes! {
 }
 
 requests! {
+    /// Describes an archive for a dry run, which then plans as if that had been deployed as the app's next version.
+    pub struct PlannedArchive {
+        /// The archive's `app.json`. Its list of files may be empty.
+        pub manifest: Value,
+        /// The SHA-256 of the archive.
+        pub sha256: String,
+        /// By flow, the SHA-256 of each service's packed image.
+        #[serde(default)]
+        pub images: BTreeMap<String, BTreeMap<String, String>>,
+        /// By flow, the digest of each site directory.
+        #[serde(default)]
+        pub sites: BTreeMap<String, BTreeMap<String, String>>,
+        /// By flow, where its Compose project keeps data, with the `name` of each volume that has one.
+        #[serde(default)]
+        pub mounts: BTreeMap<String, BTreeMap<String, Option<String>>>,
+    }
+
     /// Selects the workers to ask for their projects.
     pub struct ProjectQuery {
         /// The instance that would adopt. Neither it nor the app has to exist.

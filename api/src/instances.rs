@@ -91,6 +91,9 @@ requests! {
         /// Whether to only show the placement, without starting anything.
         #[serde(default)]
         pub dry_run: bool,
+        /// For a dry run, the archive to start in place of a `version`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub archive: Option<crate::apps::PlannedArchive>,
         /// The `name` of the `longshore apply` file that manages the instance.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub owner: Option<String>,

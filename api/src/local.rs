@@ -39,6 +39,9 @@ requests! {
     pub struct LocalRestartQuery {
         /// Only this service of a Compose project.
         pub service: Option<String>,
+        /// Whether to stop a running task even if it is known to be unable to start again.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub force: bool,
     }
 }
 

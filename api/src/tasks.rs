@@ -21,7 +21,7 @@ routes! {
     EXEC: POST "/v1/tasks/{task}/exec", Admin, ((), ()) -> Raw, site(), status(101),
         headers(&[("Upgrade", "`longshore/1`, with `Connection: upgrade`")]);
     /// Restarts a task.
-    RESTART: POST "/v1/tasks/{task}/restart", Operate, ((), ()) -> Json<TaskChanged>, site();
+    RESTART: POST "/v1/tasks/{task}/restart", Operate, (RestartQuery, ()) -> Json<TaskChanged>, site();
     /// Restarts one service of a task's Compose project. The task's worker must be connected.
     RESTART_SERVICE: POST "/v1/tasks/{task}/services/{service}/restart", Operate, ((), ()) -> Json<ServiceRestart>, site();
     /// Asks a task's worker how the project that it would adopt differs from the app. The response may hold passwords.
@@ -31,6 +31,13 @@ routes! {
 }
 
 requests! {
+    /// Options for restarting a task.
+    pub struct RestartQuery {
+        /// Whether to stop a running task even if it is known to be unable to start again.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub force: bool,
+    }
+
     /// Selects the tasks to list.
     pub struct TaskQuery {
         /// Only the tasks of this instance.
@@ -136,6 +143,9 @@ responses! {
         /// The task's worst problem, or a critical one of its machine. Present only in lists with `problems=true`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub problem: Option<crate::status::WorstProblem>,
+        /// What a restart or a stop has interrupted. Present only in the response to that request.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub interruptions: Vec<String>,
         /// Why the task's worker does not start it. Releases before 0.7 omit this.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub waiting: Option<WaitReason>,

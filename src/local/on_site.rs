@@ -39,9 +39,10 @@ pub(crate) async fn on_site(Local { config, command }: Local, globals: &Globals)
             }
             Ok(())
         }
-        LocalCommand::Restart { instance, service } => {
+        LocalCommand::Restart { instance, service, force } => {
             let part = service.as_ref().map(|service| format!("service {service} of ")).unwrap_or_default();
-            let restart = worker()?.call(local::RESTART, [&instance]).query(&LocalRestartQuery { service }).await?;
+            let restart =
+                worker()?.call(local::RESTART, [&instance]).query(&LocalRestartQuery { service, force }).await?;
             if format == Format::Json {
                 return output::json(&restart);
             }

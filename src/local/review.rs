@@ -44,13 +44,12 @@ pub(super) fn print_next_steps(group: &NewGroup, dir: &ControlDir, cluster: &str
         "\nApps may connect to the services that this state allows them. Repeat every later deploy that revoked a right.",
     )?;
     line(
-        "\nFlows that were started later are stopped when their workers reconnect, unless they have adopted a Compose project.\n\
-          Their data stays. Before you start one again, wait for its workers, and check `longshore data list`:\n\
-          the cluster does not know where the newest data is.",
+        "\nTasks that were started or changed later keep running as they are, unless they have a lease; `longshore status` names them.\n\
+          Wait for their workers, repeat every later `node label`, and then apply your file again. Before you start a flow with\n\
+          leases again, check `longshore data list`: the cluster does not know where the newest data is.",
     )?;
     line(
-        "\nWorkers that wait for `node admit` get their labels back; their tasks that this state lacks then restart once, with their data.\n\
-         Other workers have the labels of this state, and stop the tasks that depend on later ones: repeat every later `node label`.",
+        "\nWorkers that wait for `node admit` get their labels back; their tasks that this state lacks then restart once, with their data.",
     )?;
     if !review.protects_exclusive_tasks {
         return line(&format!(

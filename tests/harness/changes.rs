@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::cell::Cell;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 /// Appends its version and password to the file `INSTANCE-NODE`, and crashes if `crash-INSTANCE-NODE-VERSION` exists.
@@ -140,6 +140,11 @@ impl Fleet {
         })
     }
 
+    /// The directory that `$DIR` names in scripts.
+    pub(crate) fn shared_dir(&self) -> &Path {
+        self.shared_dir.path()
+    }
+
     /// Creates an empty file in the shared directory, and returns its path.
     pub(crate) fn touch(&self, name: &str) -> PathBuf {
         let path = self.shared_dir.path().join(name);
@@ -186,6 +191,29 @@ impl Fleet {
         wait_for("the worker to be disconnected", || {
             let node = self.cli.get(&format!("/v1/nodes/{}", self.workers[index].name))?;
             if node["state"] == "not_connected" { Ok(()) } else { Err(node.to_string()) }
+        });
+    }
+
+    /// Saves the snapshot that [`Self::restore`] returns to.
+    pub(crate) fn save_snapshot(&self) {
+        self.run(&format!("secret key save {}", self.path("before.key").display()), 0);
+        self.run(&format!("snapshot save {}", self.path("before.snap").display()), 0);
+    }
+
+    /// Replaces the control node with one that is restored from the saved snapshot.
+    pub(crate) fn restore(&mut self) {
+        let [snapshot, key, restored] = ["before.snap", "before.key", "restored"].map(|name| self.path(name));
+        self.run(&format!("snapshot restore {} --data {}", snapshot.display(), restored.display()), 0);
+        self.single.restart_on(&restored);
+        self.cli = self.single.cli();
+        self.run(&format!("secret key load {}", key.display()), 0);
+    }
+
+    /// Waits until the output of `status` contains all of `parts`.
+    pub(crate) fn wait_status(&self, parts: &[&str]) {
+        wait_for(&format!("`status` to mention {parts:?}"), || {
+            let status = String::from_utf8_lossy(&self.cli.run(&["status"]).stdout).into_owned();
+            if parts.iter().all(|part| status.contains(part)) { Ok(()) } else { Err(status) }
         });
     }
 

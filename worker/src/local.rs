@@ -15,7 +15,7 @@ use longshore_http::{Input, Problem, Reply, Routes, convert};
 use longshore_wire::adoption::AdoptionStage;
 use longshore_wire::log::{LogRequest, MAX_LOG_PAGE_BYTES};
 use longshore_wire::task::RestartService;
-use longshore_wire::{Code, Failure, TaskId};
+use longshore_wire::{Code, Failure};
 
 /// How long one read of a followed log waits for a line.
 const FOLLOW_WAIT_MS: u64 = 1000;
@@ -92,7 +92,7 @@ fn problems_of(task: &TaskSummary, now_ms: u64) -> impl Iterator<Item = String> 
 async fn logs(State(local): State<Local>, input: Input<1, LocalLogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
     let LocalLogQuery { follow, tail, run, since, until, grep, ignore_case, service } = input.query;
     let request = LogRequest {
-        task: local.find(&input.path[0]).await?,
+        task: local.find(&input.path[0]).await?.status.task,
         from: None,
         tail,
         run,
@@ -107,7 +107,13 @@ async fn logs(State(local): State<Local>, input: Input<1, LocalLogQuery>) -> Res
 }
 
 async fn restart(State(local): State<Local>, input: Input<1, LocalRestartQuery>) -> Result<LocalRestart, Problem> {
-    let task = local.find(&input.path[0]).await?;
+    let summary = local.find(&input.path[0]).await?;
+    let task = summary.status.task.clone();
+    let stops_task = input.query.service.is_none();
+    if let Some(reason) = summary.condition(unix_ms()).restart_obstacle().filter(|_| stops_task && !input.query.force) {
+        let message = format!("the task would not start again, because {reason}; --force restarts it anyway");
+        return Err(Failure::new(Code::Conflict, message).into());
+    }
     tracing::info!(%task, service = input.query.service, "a restart was requested on this machine");
     let finished = match input.query.service {
         Some(service) => {
@@ -119,10 +125,10 @@ async fn restart(State(local): State<Local>, input: Input<1, LocalRestartQuery>)
 }
 
 impl Local {
-    async fn find(&self, instance: &str) -> Result<TaskId, Failure> {
+    async fn find(&self, instance: &str) -> Result<TaskSummary, Failure> {
         let task = self.tasks.summaries().await?.into_iter().find(|task| task.instance == instance);
         let message = format!("this machine has no instance '{instance}'; see `longshore local status`");
-        task.map(|task| task.status.task).ok_or(Failure::new(Code::NotFound, message))
+        task.ok_or(Failure::new(Code::NotFound, message))
     }
 
     fn describe(&self, TaskSummary { instance, app, version, status, .. }: TaskSummary) -> LocalTask {

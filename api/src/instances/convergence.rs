@@ -47,6 +47,8 @@ enums! {
         NotReady,
         /// The workers with the other tasks of the site are not connected.
         NotConnected,
+        /// A task on the machine would not start again, for example because a secret has no value for it.
+        CannotRestart,
     }
 
     /// Why an instance has not settled. Later releases add reasons.

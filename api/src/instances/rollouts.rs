@@ -37,6 +37,9 @@ requests! {
         /// Whether to only return the `plan`, without changing anything.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub dry_run: bool,
+        /// For a dry run of an upgrade or an update, the archive to roll out in place of a version.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub archive: Option<crate::apps::PlannedArchive>,
     }
 
     /// Options for promoting a rollout.

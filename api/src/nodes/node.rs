@@ -88,6 +88,9 @@ responses! {
         /// Only in the response to an update: the instances whose task on this worker ends because of its new labels.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub ended_instances: Vec<String>,
+        /// What a drain has interrupted. Present only in the response to that request.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub interruptions: Vec<String>,
         /// With `ended_instances`: the arguments of `longshore node label` that undo the update.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub undo_labels: Vec<String>,

@@ -28,6 +28,9 @@ pub enum LocalCommand {
         /// Restart only this service of a Compose project
         #[arg(long, value_name = "NAME")]
         service: Option<String>,
+        /// Stop the task even if it is known to be unable to start again
+        #[arg(long, conflicts_with = "service")]
+        force: bool,
     },
     /// Give a Compose project back to plain Compose
     ///

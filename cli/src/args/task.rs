@@ -32,6 +32,9 @@ pub enum Task {
         /// Restart only this service of a Compose project
         #[arg(long)]
         service: Option<String>,
+        /// Stop the task even if it is known to be unable to start again
+        #[arg(long, conflicts_with = "service")]
+        force: bool,
     },
     /// Stop a task until `task restart`. Its partitions are reassigned to the other tasks
     Stop {

@@ -186,6 +186,7 @@ pub fn start<'a>(client: &'a Client, args: &'a Start) -> LocalBoxFuture<'a, anyh
             lease_ms: args.lease.map(LeaseLength::term_ms),
             paused: args.paused,
             dry_run: args.dry_run,
+            archive: None,
             rollout: options::to_stored(&args.stored),
             flags: None,
             replace_options: false,

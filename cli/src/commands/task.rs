@@ -13,8 +13,7 @@ use crate::common::task::{describe_outboxes, describe_outdated_secrets, download
 use crate::output::print_fields;
 use crate::output::warn;
 use crate::output::{self, Table};
-use longshore_api::tasks::{self, Container, Task, TaskChanged, TaskQuery};
-use longshore_api::{Json, Route};
+use longshore_api::tasks::{self, Container, RestartQuery, Task, TaskChanged, TaskQuery};
 
 /// Runs a `longshore task` subcommand.
 pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
@@ -30,7 +29,7 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
                 print_details(task).and_then(|()| print_containers(&task.containers, remote.wide()))
             })
         }
-        Args::Restart { task, service: Some(service) } => {
+        Args::Restart { task, service: Some(service), .. } => {
             let restart = remote.api.call(tasks::RESTART_SERVICE, [&task, &service]).await?;
             remote.print(&restart, |restart| {
                 let verb = if restart.finished { "restarted" } else { "restarting" };
@@ -38,8 +37,10 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
                 Ok(())
             })
         }
-        Args::Restart { task, service: None } => {
-            if let TaskChanged::Task(task) = restart_or_stop(remote, &task, tasks::RESTART, "restarting").await? {
+        Args::Restart { task, service: None, force } => {
+            let changed = remote.api.call(tasks::RESTART, [&task]).query(&RestartQuery { force }).await?;
+            print_changed(remote, &changed, &format!("restarting task {task}"))?;
+            if let TaskChanged::Task(task) = changed {
                 warn(
                     describe_outdated_secrets(&task)
                         .map(|outdated| {
@@ -55,7 +56,7 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
         }
         Args::Stop { task } => {
             let before = task_before_stop(&remote.api, &task).await;
-            restart_or_stop(remote, &task, tasks::STOP, "stopping").await?;
+            print_changed(remote, &remote.api.call(tasks::STOP, [&task]).await?, &format!("stopping task {task}"))?;
             warn(describe_left_behind(before.as_slice()).as_deref());
             Ok(())
         }
@@ -65,19 +66,15 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
     }
 }
 
-/// Restarts or stops a task through `route`. `progressive` is the verb to print, such as `stopping`.
-async fn restart_or_stop(
-    remote: &Remote,
-    task: &str,
-    route: Route<1, (), (), Json<TaskChanged>>,
-    progressive: &str,
-) -> anyhow::Result<TaskChanged> {
-    let changed = remote.api.call(route, [task]).await?;
-    remote.print(&changed, |_| {
-        output::message(&format!("{progressive} task {}", output::sanitize(task)));
+/// Prints the result of a restart or a stop, and warns of what that has interrupted.
+fn print_changed(remote: &Remote, changed: &TaskChanged, message: &str) -> anyhow::Result<()> {
+    if let TaskChanged::Task(task) = changed {
+        task.interruptions.iter().for_each(|warning| warn(Some(warning)));
+    }
+    remote.print(changed, |_| {
+        output::message(&output::sanitize(message));
         Ok(())
-    })?;
-    Ok(changed)
+    })
 }
 
 /// Prints the fields of a task, with its pending change and its blockage as text.

@@ -6,12 +6,12 @@ use crate::legacy;
 use crate::output::warn;
 use crate::output::{self, Progress, format_size};
 use anyhow::Context as _;
-use longshore_api::apps::{self, AppDetails, Deployed};
+use longshore_api::apps::{self, AppDetails, Deployed, PlannedArchive};
 use longshore_api::{Client, Code, Error, cluster, nodes};
 use longshore_archive::image::architecture_of;
 use longshore_archive::template::outdated_archive_warnings;
 use longshore_archive::{Destination, Limits, PackOptions, PackPhase, PackProgress, PackReport};
-use longshore_wire::app::{COMPOSE_RUNTIME, LARGE_FORMAT, LINKS_FORMAT, MAX_SMALL_ARCHIVE_BYTES};
+use longshore_wire::app::{COMPOSE_RUNTIME, LARGE_FORMAT, LINKS_FORMAT, MAX_SMALL_ARCHIVE_BYTES, Manifest};
 use longshore_wire::level::IMAGES;
 use longshore_wire::version::VersionDetails;
 use std::fs::File;
@@ -105,6 +105,35 @@ pub(crate) async fn upload(
         explain_format(&archive);
     }
     Ok(result?)
+}
+
+/// Describes an archive for a dry run, as the cluster would record it.
+pub(crate) fn describe_archive(
+    manifest: &Manifest,
+    sha256: String,
+    details: &VersionDetails,
+) -> anyhow::Result<PlannedArchive> {
+    let mut short = manifest.clone();
+    short.omit_files();
+    Ok(PlannedArchive {
+        manifest: serde_json::to_value(short)?,
+        sha256,
+        images: longshore_archive::compose::image_digests(&manifest.files),
+        sites: longshore_archive::site::digests(manifest),
+        mounts: details.mounts.clone(),
+    })
+}
+
+/// Says why the cluster has not checked a change, if the error of its dry run is no verdict on that change.
+pub(crate) fn describe_unchecked(instance: &str, error: &Error) -> Option<String> {
+    let reason = if legacy::is_unknown_field(error) {
+        "this control node is too old to plan a version that is not deployed; run `longshore app deploy` first"
+    } else if error.code() == Code::Forbidden {
+        "this token may not plan a change"
+    } else {
+        return None;
+    };
+    Some(format!("{instance}: its restarts, placement, canary and reservation are not checked, because {reason}"))
 }
 
 /// Fails for an archive that the cluster would refuse only after most of its upload.

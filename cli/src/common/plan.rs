@@ -1,25 +1,15 @@
-//! Describes what a change does to the tasks of an instance, and obtains such a plan for an archive that is not
-//! deployed yet.
+//! Describes what a change does to the tasks of an instance. Only the cluster plans.
 
-use crate::common::apps::details_without_files;
 use crate::common::instance::format_on;
 use crate::common::options;
 use crate::common::progress;
-use crate::common::sites;
 use crate::common::task;
-use crate::error::{CliError, Exit};
 use crate::output::display_text;
 use crate::output::warn;
 use crate::output::{self, format_count, format_names};
-use longshore_api::Client;
-use longshore_api::instances::{Instance, InstancePlan, RolloutKind, Specification, StartRollout, Window};
-use longshore_api::nodes::{self, Node, NodeQuery, NodeState};
-use longshore_api::tasks::{Task, TaskState};
-use longshore_state::Selector;
-use longshore_wire::app::Manifest;
-use longshore_wire::version::{VersionDetails, changed_keys, left_behind_warning};
+use longshore_api::instances::{Instance, InstancePlan, RolloutKind, Specification, StartRollout};
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// Prints a plan under the name of its instance.
 pub(crate) fn print(plan: &InstancePlan) -> anyhow::Result<()> {
@@ -106,25 +96,21 @@ pub(crate) fn describe_delays(planned: &Instance, request: &StartRollout) -> Vec
         return Vec::new();
     }
     let uses_window = !request.now && rollout.kind != Some(RolloutKind::Rollback);
-    describe_canary_and_window(rollout.canary.as_deref(), planned.window.as_ref().filter(|_| uses_window))
-}
-
-/// Whether a canary or a window can delay a plan. Neither delays a mere change of placement.
-pub(crate) fn can_be_delayed(plan: &InstancePlan) -> bool {
-    !plan.restart.is_empty() || (!plan.start.is_empty() && plan.from_version != plan.to_version)
-}
-
-pub(crate) fn describe_canary_and_window(canary: Option<&str>, window: Option<&Window>) -> Vec<String> {
     let mut delays = Vec::new();
-    if let Some(canary) = canary {
-        let canary = display_text(&canary);
+    if let Some(canary) = &rollout.canary {
+        let canary = display_text(canary);
         delays.push(format!("holds the rollout after its canary ({canary}) until `longshore flow promote`"));
     }
-    if let Some(window) = window {
-        let exception = if canary.is_some() { ", which the canary ignores" } else { "" };
+    if let Some(window) = planned.window.as_ref().filter(|_| uses_window) {
+        let exception = if rollout.canary.is_some() { ", which the canary ignores" } else { "" };
         delays.push(format!("waits for the window {}{exception}", options::describe_window(window)));
     }
     delays
+}
+
+/// Whether a canary or a window can delay a plan. Neither delays a mere change of placement.
+fn can_be_delayed(plan: &InstancePlan) -> bool {
+    !plan.restart.is_empty() || (!plan.start.is_empty() && plan.from_version != plan.to_version)
 }
 
 /// Returns a warning if an update ends tasks. With a new version, the operator may have meant a canary.
@@ -161,101 +147,11 @@ pub(crate) fn compare_specs(from: &Specification, to: &Specification) -> Vec<Str
     settings.iter().map(|(name, old, new)| output::sanitize(&format!("{name}: {old} -> {new}"))).collect()
 }
 
-/// Returns a plan in which no task of the instance changes.
-pub(crate) fn without_changes(instance: &Instance) -> InstancePlan {
-    InstancePlan {
-        instance: instance.instance.clone(),
-        from_version: instance.version,
-        to_version: instance.version,
-        unchanged: assigned_workers(instance).len(),
-        ..InstancePlan::default()
-    }
-}
-
 /// Returns the sorted names of the workers that have a task of the instance.
 pub(crate) fn assigned_workers(instance: &Instance) -> Vec<String> {
     let mut names: Vec<String> = instance.tasks.iter().filter(|task| task.assigned).map(task::worker_name).collect();
     names.sort();
     names
-}
-
-/// Extends a plan by the switch to an archive that the cluster does not have, and therefore cannot plan for. `args` are
-/// the arguments that will be set explicitly.
-pub(crate) async fn add_new_archive(
-    client: &Client,
-    plan: &mut InstancePlan,
-    instance: &Instance,
-    (manifest, details): (&Manifest, &VersionDetails),
-    args: &BTreeMap<String, Value>,
-) -> anyhow::Result<()> {
-    let app = details_without_files(client, &instance.app).await?;
-    let new_workload = longshore_archive::workload_digest(manifest, &instance.flow).map(|digest| digest.to_string());
-    let mut new_args = manifest.flows.get(&instance.flow).map(|flow| flow.args.clone()).unwrap_or_default();
-    new_args.extend(args.clone());
-    let keeps_process = |spec: &Specification| {
-        let Some(version) = app.versions.iter().find(|entry| entry.version == spec.version) else { return false };
-        let mut old_args = version.args.get(&instance.flow).cloned().unwrap_or_default();
-        old_args.extend(spec.args.clone());
-        new_workload.is_some() && version.workloads.get(&instance.flow) == new_workload.as_ref() && old_args == new_args
-    };
-    plan.to_version = app.version + 1;
-    let current = app.versions.iter().find(|entry| entry.version == instance.version);
-    let images = longshore_archive::compose::image_digests(&manifest.files);
-    plan.images = changed_keys(current.and_then(|it| it.images.get(&instance.flow)), images.get(&instance.flow));
-    if let Some((before, after)) =
-        current.and_then(|it| it.mounts.get(&instance.flow)).zip(details.mounts.get(&instance.flow))
-    {
-        plan.warnings.extend(left_behind_warning(&instance.instance, before, after));
-    }
-    let spared = sites::plan_new_archive(client, plan, instance, (&app, manifest)).await?;
-    let mut listed =
-        BTreeSet::from_iter([&plan.restart, &plan.start, &plan.end, &plan.frozen].into_iter().flatten().cloned());
-    for task in instance.tasks.iter().filter(|task| task.assigned) {
-        let worker = task::worker_name(task);
-        let spec = instance.specifications.iter().find(|spec| Some(spec.number) == task.specification);
-        let is_kept = spec.is_some_and(|spec| spec.version == task.version && keeps_process(spec))
-            && spared.as_ref().is_none_or(|spared| spared.contains(&worker));
-        if !is_kept && listed.insert(worker.clone()) {
-            let workers = if has_yet_to_start(task) { &mut plan.start } else { &mut plan.restart };
-            workers.push(worker);
-            plan.unchanged = plan.unchanged.saturating_sub(1);
-        }
-    }
-    plan.restart.sort();
-    plan.start.sort();
-    Ok(())
-}
-
-/// Whether the worker has not reported the task, or still fetches its archive, and nothing else runs in its place.
-fn has_yet_to_start(task: &Task) -> bool {
-    let is_unreported = task.state == TaskState::Pending && task.since.is_none();
-    (is_unreported || task.state == TaskState::Fetching) && task.wanted_version == Some(task.version) && !task.hand_run
-}
-
-/// Returns the workers that match a selector and accept tasks, sorted by name.
-pub(crate) async fn ready_workers(client: &Client, selector: &str) -> anyhow::Result<Vec<Node>> {
-    let query = NodeQuery { selector: (!selector.is_empty()).then(|| selector.to_owned()), ..NodeQuery::default() };
-    let nodes = client.call(nodes::LIST, []).query(&query).await?.into_iter();
-    Ok(nodes.filter(|node| node.is_worker() && node.state == NodeState::Ready).collect())
-}
-
-/// Fails if a canary's selector matches no connected worker. The cluster makes this check only once it has the archive.
-pub(crate) async fn check_canary(client: &Client, canary: &str) -> anyhow::Result<()> {
-    if canary.is_empty() || canary.parse::<u32>().is_ok() {
-        return Ok(());
-    }
-    let query = NodeQuery { selector: Some(canary.to_owned()), ..NodeQuery::default() };
-    let nodes = client.call(nodes::LIST, []).query(&query).await?;
-    if nodes.iter().any(|node| node.is_worker() && node.state != NodeState::NotConnected) {
-        return Ok(());
-    }
-    let all = client.call(nodes::LIST, []).await?;
-    let mut forms = all.iter().filter(|node| node.is_worker()).flat_map(|node| {
-        let labels = node.labels.split(", ").filter(|label| !label.is_empty()).map(str::to_owned);
-        labels.chain([format!("name={}", node.name)])
-    });
-    let message = format!("the canary '{canary}' matches no connected worker{}", Selector::suggest(canary, &mut forms));
-    Err(CliError::new(Exit::Conflict, output::sanitize(&message)).into())
 }
 
 #[cfg(test)]

@@ -26,10 +26,13 @@ pub(crate) fn warnings(instance: &Instance) -> Vec<(&'static str, String)> {
 
 /// Warns about the matching workers that have no task because they lack the runtime.
 pub(crate) fn print_missing_runtime(instance: &Instance) {
-    for group in instance.skipped.iter().filter(|group| group.reason == SkipReason::NoRuntime) {
-        let workers = describe_skipped(group, &display_text(&instance.runtime));
-        warn(Some(&format!("{}: skipped {workers}", display_text(&instance.instance))));
-    }
+    warn(describe_missing_runtime(instance, "skipped").as_deref());
+}
+
+pub(crate) fn describe_missing_runtime(instance: &Instance, verb: &str) -> Option<String> {
+    let group = instance.skipped.iter().find(|group| group.reason == SkipReason::NoRuntime)?;
+    let workers = describe_skipped(group, &display_text(&instance.runtime));
+    Some(format!("{}: {verb} {workers}", display_text(&instance.instance)))
 }
 
 /// Warns of secrets that the instance's selector does not keep from other workers.
@@ -60,7 +63,7 @@ pub(crate) async fn missing_topics(client: &Client, instance: &Instance) -> anyh
 }
 
 /// Describes a group of workers on which an instance's tasks are not placed, with the reason.
-pub(crate) fn describe_skipped(group: &SkippedWorkers, runtime: &str) -> String {
+fn describe_skipped(group: &SkippedWorkers, runtime: &str) -> String {
     let reason = match group.reason {
         SkipReason::NoRuntime if runtime == "troy" => "without the runtime 'troy' (longshore-flow)".to_owned(),
         SkipReason::NoRuntime if runtime == "compose" => {

@@ -167,7 +167,8 @@ fn change_reason(inputs: &Inputs, instance: &Instance, task: &Task, view: &TaskV
     if instance.desired_state == DesiredInstanceState::Stopped || is_offline || instance.freeze().matches(node) {
         return None;
     }
-    if inputs.state.flows().verdicts().change_failure(task).is_some() {
+    let is_kept = inputs.state.flows().catch_ups().is_kept(instance, task) && task.change().is_some();
+    if is_kept || inputs.state.flows().verdicts().change_failure(task).is_some() {
         return Some(Reason::ChangeFailed);
     }
     let is_behind = task.spec() != instance.spec() || task.running_version() != instance.version;

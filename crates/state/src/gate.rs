@@ -9,9 +9,11 @@
 
 mod reboots;
 mod wait;
+mod warnings;
 
 pub use reboots::{RebootGate, awaits_exit};
 pub use wait::{Wait, WaitReason};
+pub use warnings::interruption_warnings;
 
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::rollout::RolloutSubject;

@@ -73,7 +73,6 @@ pub use flows::overdue::OverdueRun;
 pub use flows::record::{App, AppVersion, DesiredInstanceState, Instance};
 pub use flows::rollout::{Freeze, Rollout, RolloutPlan, RolloutState, Update, VersionWarning};
 pub use flows::secrets::{ExposedSecret, OutdatedSecret, SecretResolver, SecretRollout, SecretRolloutKind};
-pub use flows::sites::older_adopters_warning;
 pub use flows::tables::{Apps, Instances, Tasks};
 pub use flows::tasks::Task;
 pub use flows::vacancies::VacancyKey;

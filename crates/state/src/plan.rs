@@ -8,10 +8,10 @@ use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::rollout::Rollout;
 use crate::flows::tasks::Task;
 use crate::machine::State;
-use crate::outcome::ApplyContext;
+use crate::outcome::{ApplyContext, Reply};
 use crate::placement::Placer;
 use crate::rollouts::{missing_protections, unmatched_selectors, unused_options, uses_window};
-use longshore_wire::{Failure, NodeId};
+use longshore_wire::{Code, Failure, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The effect of a change on one instance, once all waves have run and all workers have connected.
@@ -65,6 +65,19 @@ impl InstancePlan {
 }
 
 impl State {
+    /// Executes the installation of an app on a copy of the state. Returns that copy, and the app's newest version.
+    ///
+    /// # Errors
+    /// The error with which the real command would be rejected.
+    pub fn plan_install(&self, install: &Command, now_ms: u64) -> Result<(Self, u32), Failure> {
+        self.check_command(install)?;
+        let mut after = self.clone();
+        match after.execute(ApplyContext { index: self.nodes().applied + 1, now_ms, reply_budget: 0 }, install)? {
+            Reply::Installed { version, .. } => Ok((after, version)),
+            other => Err(Failure::new(Code::Internal, format!("unexpected reply to an app installation: {other:?}"))),
+        }
+    }
+
     /// Executes a command on a copy of the state. Returns that copy, and a plan for the instance that the command names
     /// or else for each instance that it affects.
     ///

@@ -2,6 +2,7 @@
 //!
 //! The functions here are pure. The worker's proxy executes the steps, waits for them, and tracks their attempts.
 
+use crate::flows::restore::instance_of;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
@@ -42,7 +43,14 @@ impl<'a> Reconciliation<'a> {
 
     /// Returns the steps to execute now. `is_stopping` says whether a stop command for a task is still in flight.
     pub fn steps(&self, is_stopping: impl Fn(&TaskId) -> bool) -> Vec<Step> {
-        let is_referenced = |digest: &Digest| self.state.flows.archives().version(self.worker, *digest).is_some();
+        let flows = &self.state.flows;
+        // The state cannot tell which archive belongs to a version that a restore has lost.
+        let runs_lost_version = self.report.tasks.iter().any(|status| {
+            flows.restored_tasks().is_unmanaged(self.worker, status)
+                || flows.task(&status.task).is_some_and(Task::is_kept)
+        });
+        let is_referenced =
+            |digest: &Digest| runs_lost_version || flows.archives().version(self.worker, *digest).is_some();
         let referenced = self.report.archives.iter().copied().filter(is_referenced).collect();
         let mut steps = steps(&self.desired, self.report, &referenced);
         if self.level >= DURABLE_WORKERS {
@@ -94,9 +102,15 @@ impl<'a> Reconciliation<'a> {
         if status_of(self.report, &task.id).is_some_and(|status| task.would_inherit_losses(status)) {
             return self.stop_step(spec.task);
         }
-        // A new task would start with the labels of the worker's old group, or without the settings of its predecessor.
+        // A new task would start beside an unmanaged one, with the labels of the worker's old group, or without the
+        // settings of its predecessor.
+        let is_in_its_place = |status: &TaskStatus| {
+            instance_of(&status.task) == task.instance
+                && self.state.flows.restored_tasks().is_unmanaged(self.worker, status)
+        };
         if status_of(self.report, &task.id).is_none()
-            && (self.state.flows.grouping().must_withhold_labels(self.worker, &self.report.tasks)
+            && (self.report.tasks.iter().any(is_in_its_place)
+                || self.state.flows.grouping().must_withhold_labels(self.worker, &self.report.tasks)
                 || self.state.queue().workers_awaiting_settings().any(|worker| worker == self.worker))
         {
             return None;

@@ -145,6 +145,13 @@ impl<'a> Rollouts<'a> {
         if has_waves { None } else { self.stall_reason(instance, now_ms) }
     }
 
+    /// Says that tasks wait for the next change because they differ from the restored state, if any do.
+    pub fn kept_reason(self, instance: &Instance) -> Option<String> {
+        let task = self.state.flows.catch_ups().kept_tasks(instance).next()?;
+        let worker = self.state.nodes().node_name(task.node);
+        Some(format!("tasks that have changed since the restored snapshot keep running, as on '{worker}'"))
+    }
+
     /// The workers whose tasks only a closed gate keeps from their wave, each with what it waits for. Those that wait
     /// for a fault come last.
     pub fn waits(self, instance: &Instance) -> Vec<(NodeId, Wait)> {

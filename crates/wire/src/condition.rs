@@ -76,7 +76,7 @@ pub enum OutageCause {
 pub enum StartObstacle {
     /// Its machine has lost its runtime. The text says what is missing.
     MissingRuntime(String),
-    /// Its worker cannot prepare another run, for example because a label that a template needs is gone.
+    /// Its worker lacks an input for another run, such as the value of a secret.
     Unprepared(String),
 }
 
@@ -125,6 +125,11 @@ impl Condition {
     /// The outage that an operator must hear of.
     pub const fn outage(&self) -> Option<&Outage> {
         if let Activity::Down(outage) = &self.activity { Some(outage) } else { self.earlier_outage.as_ref() }
+    }
+
+    /// Why a stop would take a task down for good, although it has a process now.
+    pub fn restart_obstacle(&self) -> Option<&StartObstacle> {
+        self.start_obstacle.as_ref().filter(|_| matches!(self.activity, Activity::Serving | Activity::OnTrial))
     }
 
     /// Whether the task does what is expected of it now. An earlier outage does not count against that.

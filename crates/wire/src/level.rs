@@ -75,6 +75,8 @@ pub const UNKNOWN_STOPS: u32 = SITE_DIRS;
 pub const SITE_PROBLEMS: u32 = SITE_DIRS;
 /// The feature level from which labels reach a task's templates in waves, and failed values halt later commands.
 pub const VALUE_WAVES: u32 = SITE_DIRS;
+/// A restore leaves the tasks running that have changed since its snapshot.
+pub const KEPT_TASKS: u32 = SITE_DIRS;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = SITE_DIRS;
 

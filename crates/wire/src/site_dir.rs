@@ -185,13 +185,6 @@ impl<'a> SiteUse<'a> {
         Self { dirs: Some(dirs), workers: workers.collect() }
     }
 
-    /// Whether a worker has the same directory with the same files on both sides.
-    pub fn is_same_on(&self, other: &Self, worker: &str) -> bool {
-        let files = |side: &Self| Some(side.dirs?.get(side.existing_dir(worker)?)?.clone());
-        let has_failed = matches!(self.workers.get(worker), Some(Err(_)));
-        !has_failed && self.workers.get(worker) == other.workers.get(worker) && files(self) == files(other)
-    }
-
     /// Returns a worker's directory, if the app has it.
     fn existing_dir(&self, worker: &str) -> Option<&String> {
         self.workers.get(worker)?.as_ref().ok().filter(|dir| self.dirs.is_some_and(|dirs| dirs.contains_key(*dir)))
@@ -281,7 +274,6 @@ mod tests {
             ("w4", Ok("s/bonn".to_owned())),
         ]);
         let [before, after] = [&old, &new].map(|dirs| SiteUse::new(dirs, workers.clone().into_iter()));
-        assert_eq!(["w1", "w2", "w3", "w4"].map(|it| after.is_same_on(&before, it)), [false, true, false, true]);
         assert_eq!(
             after.warnings("shop", &before),
             [

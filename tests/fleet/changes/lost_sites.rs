@@ -8,7 +8,7 @@ use crate::harness::workers::wait_responsive;
 use serde_json::Value;
 use std::process::Command;
 
-fn join(fleet: &Fleet, machine: &str, options: &[&str]) -> Process {
+pub(super) fn join(fleet: &Fleet, machine: &str, options: &[&str]) -> Process {
     let token = fleet.cli.json(&[&["token", "create", machine, "--scope", "join"], options].concat());
     let mut join = Command::new(BINARY);
     join.args(["join", &fleet.single.wss_uri(), "--name", "ulm", "--token", token["token"].as_str().unwrap()]);
@@ -46,15 +46,10 @@ fn six_ways_to_lose_a_till_reach_the_webhook() {
     fleet.run("flow start till --where kind=shop --min-ready 1s --wait", 0);
     fleet.run("flow start till --name db --where kind=shop --on 1 --per site --min-ready 1s --wait", 0);
 
-    let [snapshot, key, restored] = ["before.snap", "key", "restored"].map(|name| fleet.path(name));
-    fleet.run(&format!("secret key save {}", key.display()), 0);
-    fleet.run(&format!("snapshot save {}", snapshot.display()), 0);
+    fleet.save_snapshot();
     fleet.run("node label w5 kind=shop site=w5", 0);
     wait_running(&fleet, "till", 7);
-    fleet.run(&format!("snapshot restore {} --data {}", snapshot.display(), restored.display()), 0);
-    fleet.single.restart_on(&restored);
-    fleet.cli = fleet.single.cli();
-    fleet.run(&format!("secret key load {}", key.display()), 0);
+    fleet.restore();
     wait_running(&fleet, "till", 6);
     wait_running(&fleet, "db", 6);
 
@@ -71,7 +66,7 @@ fn six_ways_to_lose_a_till_reach_the_webhook() {
     });
     let _spare = join(&fleet, "spare", &["--replaces", "ulm"]);
 
-    let lost = [("till", "w1"), ("till", "w2"), ("db", "w3"), ("till", "w4"), ("till", "w5"), ("till", "ulm")];
+    let lost = [("till", "w1"), ("till", "w2"), ("db", "w3"), ("till", "w4"), ("till", "ulm")];
     receiver.wait("ops", "200", |messages| {
         let texts = Vec::from_iter(event_fields(messages, "text").iter().map(Value::to_string));
         let is_announced = |(instance, worker): &(&str, &str)| {
@@ -80,7 +75,8 @@ fn six_ways_to_lose_a_till_reach_the_webhook() {
                 .iter()
                 .any(|text| text.starts_with(&start) && text.contains("without a task") && text.contains(worker))
         };
-        lost.iter().all(is_announced)
+        let is_unmanaged = |text: &String| text.contains("that the restore has lost") && text.contains("w5");
+        lost.iter().all(is_announced) && texts.iter().any(is_unmanaged)
     });
     let metrics = Connection::open(fleet.single.socket()).unwrap().call("GET", "/metrics", &[], b"").unwrap();
     let series = r#"{kind="task_missing",severity="critical",name="till",worker="w2",site="w2",service=""} 1"#;

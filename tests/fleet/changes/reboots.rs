@@ -9,8 +9,16 @@ use longshore_testkit::{has_executables, has_root};
 use std::collections::BTreeSet;
 use std::fs;
 
-/// Starts two machines in each site, named like `s1-a`, with a till on each.
+/// Starts two machines in each site, with a till on each.
 pub(super) fn start_sites(sites: usize) -> Option<Fleet> {
+    let fleet = start_machines(sites)?;
+    fleet.deploy("till", "");
+    fleet.run("flow start till --wait", 0);
+    Some(fleet)
+}
+
+/// Starts two machines in each site, named like `s1-a`.
+pub(super) fn start_machines(sites: usize) -> Option<Fleet> {
     if !has_root() || !has_executables(&["setpriv", "unshare", "mount"]) {
         return None;
     }
@@ -26,8 +34,6 @@ pub(super) fn start_sites(sites: usize) -> Option<Fleet> {
         workers::wait_responsive(&fleet.single, &worker.name);
         fleet.run(&format!("node label {} site={}", worker.name, site(&worker.name)), 0);
     }
-    fleet.deploy("till", "");
-    fleet.run("flow start till --wait", 0);
     Some(fleet)
 }
 

@@ -95,7 +95,8 @@ fn failed_secret_value_stays_held_back_when_another_secret_changes_during_a_stop
     });
     fleet.run("flow stop till --wait", 0);
     secrets::put(&fleet.cli, &["till/api"], "new");
-    assert_mentions(&fleet.apply(&file(""), "", 1), &["1 of 2 tasks have failed"]);
+    fleet.apply(&file(""), "", 0);
+    assert_eq!(["till-w1", "till-w2"].map(|task| fleet.starts(task).pop().unwrap()), ["1 right"; 2]);
 }
 
 #[test]

@@ -150,16 +150,19 @@ fn first_apply_plans_no_task_without_the_runtime_and_says_what_it_waits_for() {
 }
 
 #[test]
-fn first_apply_does_not_guess_where_a_reservation_or_a_source_puts_tasks() {
+fn first_apply_plans_a_reservation_and_does_not_guess_where_a_source_puts_tasks() {
     let fleet = Fleet::start(2, "");
     fleet.write_app("huge", SERVICE_SCRIPT, "reserve.memory = '900GiB'\n");
     let plan = fleet.apply("[flows.huge]\napp = 'huge'\n", "--dry-run", 0);
-    assert!(!plan.contains("starts") && plan.contains("huge: its placement is not checked"), "{plan}");
+    assert!(!plan.contains("starts") && plan.contains("huge: pending: 2 tasks: it does not fit"), "{plan}");
 
     fleet.write_app("db", SERVICE_SCRIPT, "[flows.backup]\nentry = ['./run.sh']\ndata_from = 'main'\n");
     let file = "[flows.db]\napp = 'db'\nwhere = 'name=w1'\n[flows.copy]\napp = 'db'\nflow = 'backup'\n";
     let plan = fleet.apply(file, "--dry-run", 0);
-    assert!(!plan.contains("w2") && plan.contains("copy: its placement is not checked"), "{plan}");
+    assert!(
+        !plan.contains("w2") && plan.contains("copy: not checked, because it depends on an earlier step"),
+        "{plan}"
+    );
 }
 
 #[test]

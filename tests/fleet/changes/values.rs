@@ -113,14 +113,9 @@ fn a_failed_secret_value_reaches_no_further_till_by_any_command() {
 #[test]
 fn a_restore_leaves_a_till_its_newer_label() {
     let mut fleet = start_tills();
-    let [snapshot, key, restored] = ["before.snap", "key", "restored"].map(|name| fleet.path(name));
-    fleet.run(&format!("secret key save {}", key.display()), 0);
-    fleet.run(&format!("snapshot save {}", snapshot.display()), 0);
+    fleet.save_snapshot();
     fleet.run("node label w1 vat=7 --wait", 0);
-    fleet.run(&format!("snapshot restore {} --data {}", snapshot.display(), restored.display()), 0);
-    fleet.single.restart_on(&restored);
-    fleet.cli = fleet.single.cli();
-    fleet.run(&format!("secret key load {}", key.display()), 0);
+    fleet.restore();
     let wait_advice = |is_listed: bool| {
         wait_for("the advice to change", || {
             let status = String::from_utf8_lossy(&fleet.cli.run(&["status"]).stdout).into_owned();

@@ -32,6 +32,7 @@ mod lost_sites;
 mod operator;
 mod random;
 mod reboots;
+mod restores;
 mod scenario;
 mod settling;
 mod site;

@@ -4,19 +4,17 @@ use super::open_archive;
 use crate::args::app::Deploy;
 use crate::args::rollout::RolloutOptions;
 use crate::common::Remote;
+use crate::common::apps::{describe_archive, describe_unchecked};
 use crate::common::options;
 use crate::common::plan;
 use crate::common::services;
 use crate::common::upgrade;
 use crate::common::warnings;
-use crate::error::CliError;
-use crate::output;
+use crate::output::{self, warn};
 use anyhow::Context as _;
-use longshore_api::instances::{self, Instance, InstancePlan, StartRollout};
-use longshore_api::{Client, apps};
+use longshore_api::apps;
+use longshore_api::instances::{self, InstancePlan, StartRollout};
 use longshore_archive::Limits;
-use longshore_wire::app::Manifest;
-use longshore_wire::version::VersionDetails;
 use serde::Serialize;
 use std::io::BufReader;
 
@@ -45,12 +43,14 @@ pub(super) async fn run(remote: &Remote, source: &Deploy, upgrade: Option<&Rollo
     services::print_for_deploy(client, &archive.manifest).await;
     let mut plans = Vec::new();
     if let Some(waves) = upgrade {
+        let archive =
+            version.is_none().then(|| describe_archive(&archive.manifest, sha256.clone(), &details)).transpose()?;
+        let request = StartRollout { to: version, archive, dry_run: true, ..options::to_request(waves) };
         for instance in upgrade::upgradable_instances(client, &app).await? {
-            let request = StartRollout { to: version, dry_run: true, ..options::to_request(waves) };
-            plans.extend(match version {
-                Some(_) => client.call(instances::UPGRADE, [&instance.instance]).body(&request).await?.plan,
-                None => Some(plan_new_version(client, &instance, (&archive.manifest, &details), &request).await?),
-            });
+            match client.call(instances::UPGRADE, [&instance.instance]).body(&request).await {
+                Ok(planned) => plans.extend(planned.plan),
+                Err(error) => warn(Some(&describe_unchecked(&instance.instance, &error).ok_or(error)?)),
+            }
             warnings::print_withdrawn_secrets(&instance);
         }
     }
@@ -66,25 +66,4 @@ pub(super) async fn run(remote: &Remote, source: &Deploy, upgrade: Option<&Rollo
     )?;
     output::message("dry run: nothing was changed");
     Ok(())
-}
-
-/// Plans the upgrade of an instance to an archive that is not deployed.
-async fn plan_new_version(
-    client: &Client,
-    instance: &Instance,
-    (manifest, details): (&Manifest, &VersionDetails),
-    request: &StartRollout,
-) -> anyhow::Result<InstancePlan> {
-    if !manifest.flows.contains_key(&instance.flow) {
-        let message = format!("the new version has no flow '{}', which {} runs", instance.flow, instance.instance);
-        return Err(CliError::usage(output::sanitize(&message)).into());
-    }
-    let stored_canary = instance.rollout_options.as_ref().and_then(|stored| stored.canary.as_ref());
-    if let Some(canary) = request.canary.as_ref().or(stored_canary) {
-        plan::check_canary(client, canary).await?;
-    }
-    let args = instance.base_specification().map(|base| base.args.clone()).unwrap_or_default();
-    let mut plan = plan::without_changes(instance);
-    plan::add_new_archive(client, &mut plan, instance, (manifest, details), &args).await?;
-    Ok(plan)
 }

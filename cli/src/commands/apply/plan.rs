@@ -4,7 +4,7 @@ use super::apps::Apps;
 use super::data_from::start_order;
 use super::entry::{FlowEntry, conflict_error};
 use super::file::ApplyFile;
-use super::preview;
+use super::preview::{self, Preview};
 use super::projects;
 use super::report::Change;
 use super::report::FieldChange;
@@ -17,9 +17,9 @@ use super::report::compare_windows;
 use super::report::field_change;
 use crate::args::apply::Apply;
 use crate::args::rollout::RolloutOptions;
+use crate::common::apps::describe_unchecked;
 use crate::common::options;
 use crate::common::plan::assigned_workers;
-use crate::common::plan::describe_ended_tasks;
 use crate::common::progress;
 use crate::common::services::ServiceCatalog;
 use crate::common::task;
@@ -29,6 +29,7 @@ use longshore_api::instances::{
     self, Instance, InstancePlan, InstanceState, Placement, RolloutState, StartFlow, UnsettledReason, UpdateInstance,
 };
 use longshore_api::secrets;
+use longshore_api::tasks::ChangePhase;
 use longshore_api::topics::{self, NewTopic, TopicSummary};
 use longshore_wire::level::GATE;
 use longshore_wire::secret::split_declared;
@@ -106,6 +107,10 @@ impl Plan {
         plan.check_secrets(client, apps).await?;
         plan.check_services(client, file, apps).await;
         plan.warnings.extend(projects::shared_name_warnings(file, apps));
+        let is_dropped =
+            |it: &&Instance| it.owner.is_some() && it.owner == file.name && !file.flows.contains_key(&it.instance);
+        plan.prune.extend(live.values().filter(|it| args.prune && is_dropped(it)).map(|it| it.instance.clone()));
+        let dropped = Vec::from_iter(live.values().filter(is_dropped).cloned());
         for name in start_order(file, apps, &live)? {
             let entry = entry(name);
             plan.check_topics(&entry, &topics)?;
@@ -128,12 +133,10 @@ impl Plan {
                 plan.report.adoptions.extend(adoptions);
             }
         }
-        let owned = live.into_values().filter(|instance| instance.owner.is_some() && instance.owner == file.name);
-        for instance in owned {
-            let name = instance.instance.clone();
+        for instance in &dropped {
+            let name = &instance.instance;
             if args.prune {
-                plan.record_instance_change("stop", &name, Vec::new(), Some(preview::stop(&instance)));
-                plan.prune.push(name);
+                plan.record_instance_change("stop", name, Vec::new(), Some(preview::stop(instance)));
             } else {
                 plan.warnings.push(format!("the instance '{name}' is no longer in the file; --prune stops it"));
             }
@@ -280,8 +283,7 @@ impl Plan {
             replace_options: flags.is_some(),
             ..StartFlow::default()
         };
-        let mut warnings = Vec::new();
-        let plan = preview::start(client, entry, &request, &mut warnings).await;
+        let Preview { plan, warnings, .. } = self.judge(entry, preview::start(client, entry, &request).await)?;
         // A real run reports pending tasks while it waits.
         if self.report.dry_run {
             self.warnings.extend(warnings);
@@ -350,9 +352,8 @@ impl Plan {
         if let Some(waits_for) = waits_for.filter(|_| is_same_target && !args.waves.now) {
             self.report.waiting.push(WaitingRollout { instance: name.clone(), waits_for });
         }
-        let plan = preview::update(client, entry, instance, &request).await;
-        let (plan, delays) = plan.map_err(|error| error.context(file.location(flow.offset)))?;
-        self.warnings.extend(plan.as_ref().and_then(describe_ended_tasks));
+        let Preview { plan, delays, warnings } = self.judge(entry, preview::update(client, entry, &request).await)?;
+        self.warnings.extend(warnings);
         self.report.changes.push(Change {
             action: "update",
             kind: "instance",
@@ -363,6 +364,27 @@ impl Plan {
         });
         self.flows.push(FlowStep::Update { archive: resolved.archive, name: name.clone(), request });
         Ok(())
+    }
+
+    /// Passes on the rejection of a dry run, unless that says nothing about the real request.
+    fn judge(&self, entry: &FlowEntry<'_>, preview: anyhow::Result<Preview>) -> anyhow::Result<Preview> {
+        let error = match preview {
+            Ok(preview) => return Ok(preview),
+            Err(error) => error,
+        };
+        let declared = &entry.resolved.declared;
+        let has_earlier_flow = self.flows.iter().any(|step| !matches!(step, FlowStep::Unchanged(_)));
+        let needs_earlier_step = (entry.flow.topic().is_some() && !self.topics.is_empty())
+            || (declared.settings.data_from.is_some() && has_earlier_flow)
+            || (!declared.reserve.is_zero() && !self.prune.is_empty());
+        let warning = match error.downcast_ref().and_then(|error| describe_unchecked(entry.name, error)) {
+            Some(warning) => warning,
+            None if needs_earlier_step => {
+                format!("{}: not checked, because it depends on an earlier step: {error}", entry.name)
+            }
+            None => return Err(error.context(entry.file.location(entry.flow.offset))),
+        };
+        Ok(Preview { warnings: Vec::from_iter(self.report.dry_run.then_some(warning)), ..Preview::default() })
     }
 
     /// Records an instance that matches the file. `waits_for` is set if its rollout waits for `flow promote` or for its
@@ -382,12 +404,16 @@ impl Plan {
 }
 
 /// What the command does to the instance's last rollout: it retries one that has failed or whose catch-up is halted, and
-/// gives one that is in progress its options.
+/// gives its options to one that is in progress or has tasks left that wait for the window.
 fn rollout_change(
     instance: &Instance,
     waits_for: Option<UnsettledReason>,
     waves: &RolloutOptions,
 ) -> Option<FieldChange> {
+    let is_staging = || {
+        let mut phases = instance.tasks.iter().filter(|task| !task.frozen).filter_map(task::phase);
+        phases.any(|phase| matches!(phase, ChangePhase::Downloading | ChangePhase::Preparing | ChangePhase::Staged))
+    };
     match (progress::spec_rollout(instance).map(|rollout| rollout.state), waits_for) {
         (Some(RolloutState::Failed), _) => Some(field_change("rollout", "failed", "running")),
         (_, Some(UnsettledReason::Window)) if waves.now => Some(field_change("rollout", "waiting", "running")),
@@ -400,7 +426,7 @@ fn rollout_change(
         _ if instance.tasks.iter().any(task::has_failed_adoption) => {
             Some(field_change("adoption", "failed", "running"))
         }
-        _ if instance.waiting.is_some() && waves.storable.batch.is_some() => {
+        _ if (instance.waiting.is_some() && waves.storable.batch.is_some()) || (waves.now && is_staging()) => {
             Some(field_change("rollout", "waiting", "running"))
         }
         _ => instance.halted.as_ref().map(|_| field_change("rollout", "halted", "running")),

@@ -16,6 +16,7 @@ use longshore_api::tasks::TaskQuery;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+const MAX_WARNINGS: usize = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Time allowed on top of the stop timeout, for workers to receive the drain and report back.
 const DRAIN_TIMEOUT_MARGIN: Duration = Duration::from_secs(30);
@@ -32,6 +33,7 @@ pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
     let updated =
         update_nodes(remote, &args.targets, &NodeUpdate { state, deadline_ms, ..NodeUpdate::default() }).await?;
     warn_of_expiry(&updated);
+    warn_of_interruptions(&updated);
     warn_of_failed_jobs(updated.iter().flat_map(|node| &node.failed_jobs));
     let ids: BTreeSet<String> = updated.into_iter().map(|node| node.id).collect();
     tasks.retain(|task| ids.contains(&task.node));
@@ -65,6 +67,13 @@ pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+fn warn_of_interruptions(drained: &[Node]) {
+    let mut warnings = drained.iter().flat_map(|node| &node.interruptions);
+    warnings.by_ref().take(MAX_WARNINGS).for_each(|warning| warn(Some(warning)));
+    let more = warnings.count();
+    warn((more > 0).then(|| format!("this interrupts {more} more sites or scheduled runs")).as_deref());
 }
 
 /// Returns how long a drain may take, given the longest stop timeout among the tasks.

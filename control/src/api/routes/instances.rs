@@ -1,5 +1,6 @@
 //! `/v1/instances`: starts flows, and lists, pauses, resumes and stops their instances.
 
+mod archive;
 mod defaults;
 mod rollouts;
 
@@ -55,6 +56,7 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         lease_ms,
         paused,
         dry_run,
+        archive,
         owner,
         rollout,
         flags,
@@ -63,7 +65,8 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
     } = input.body;
     let [app, flow] = input.path;
     let instance = instance.unwrap_or_else(|| default_name(&app, &flow));
-    let state = api.read(Consistency::Linearizable).await?;
+    let target = archive::Target { app: &app, version, archive, dry_run };
+    let (state, version) = target.resolve(api.read(Consistency::Linearizable).await?)?;
     let given = defaults::Given { on: on.is_some(), selector: selector.is_some() };
     let spec = InstanceSpec {
         instance: instance.clone(),
@@ -90,12 +93,12 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         let state = before.dry_run_start(&spec, now_ms())?;
         let planned = state.flows().instances().find(&instance)?;
         warnings.extend(state.flows().min_ready_warning(None, planned, &[]));
-        warnings.extend(defaults::describe_start(&before, &state, &instance));
+        warnings.extend(defaults::describe_start(&before, &state, &spec));
         let described = Instance { dry_run: true, ..views::instances::instance(&api, &state, planned) };
         return Ok(Reply::json(&with_warnings(described, warnings)).status(StatusCode::OK));
     }
-    let described = commit_and_describe(&api, &instance, Command::StartInstance(spec)).await?;
-    warnings.extend(defaults::describe_start(&state, &api.group.state(), &instance));
+    let described = commit_and_describe(&api, &instance, Command::StartInstance(spec.clone())).await?;
+    warnings.extend(defaults::describe_start(&state, &api.group.state(), &spec));
     Ok(Reply::json(&with_warnings(described, warnings)))
 }
 

@@ -19,7 +19,7 @@ longshore_http::mirror_enums! {
         NoRuntime, Drained, Standby, NotConnected, InsufficientResources, MissingLabel
     }
     pub(crate) fn gate_reason(state::gate::WaitReason) -> instances::GateReason {
-        Change, Reboot, ScheduledRun, NotReady, NotConnected
+        Change, Reboot, ScheduledRun, NotReady, NotConnected, CannotRestart
     }
     pub(crate) fn secret_operation(state::SecretRolloutKind) -> instances::SecretOperation {
         Put, Revoke, Remove, Rollback, Label

@@ -75,7 +75,7 @@ pub(crate) fn brief(state: &State, instance: &Instance) -> api::Instance {
             .as_ref()
             .filter(|_| !instance.is_stopped())
             .map(|secrets| progress::secret_rollout(state, instance, secrets)),
-        halted: state.rollouts().halted_catch_up(instance, now_ms()),
+        halted: state.rollouts().halted_catch_up(instance, now_ms()).or_else(|| state.rollouts().kept_reason(instance)),
         waiting: progress::waiting(state, instance),
         freeze: instance.change_freeze.clone(),
         rollout_options: options::describe_stored(&instance.rollout_defaults),

@@ -97,6 +97,7 @@ impl Context {
             failed_jobs: failed_jobs(state, node),
             missing_data: missing_data(&self.group.state(), node),
             ended_instances: Vec::new(),
+            interruptions: Vec::new(),
             undo_labels: Vec::new(),
             stop_timeout_ms: None,
             machine: None,

@@ -76,6 +76,7 @@ pub(crate) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         node_state: node_state.map(convert::node_state),
         state: convert::task_state(view.state),
         since: view.since_ms,
+        interruptions: Vec::new(),
         reason: view
             .reason
             .or_else(|| blocked.as_ref().map(|blocked| format!("blocked: {}", blocked.cause)))

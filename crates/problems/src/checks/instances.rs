@@ -188,7 +188,7 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, subject:
     let title = format!("{name}: {subject}");
     let is_latest = instance.latest_rollout().is_some_and(|latest| latest.revision == rollout.revision);
     let finding = if rollout.state == RolloutState::Failed {
-        let advice = if is_latest && state.flows().has_failed_labels(instance) {
+        let advice = if is_latest && state.flows().has_unfinished_labels(instance) {
             "Correct the label with `longshore node label`, or fix the cause and set it again".to_owned()
         } else if is_latest {
             format!("Fix the cause and repeat the change, or run `longshore flow rollback {name}`")

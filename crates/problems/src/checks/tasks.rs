@@ -38,7 +38,11 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) -> Vec<String>
             !of_process.as_ref().is_some_and(Finding::is_critical) && !task.down_services().is_empty();
         findings.extend(check_runtime(task, &condition).filter(|_| of_process.is_none()));
         findings.extend(of_process.map(|finding| with_services(finding, task)));
-        findings.extend(check_change(state, task, &view));
+        if state.flows().catch_ups().is_kept(instance, task) {
+            findings.extend(check_kept(instance, task));
+        } else {
+            findings.extend(check_change(state, task, &view));
+        }
         findings.extend(check_duplicate(task));
         findings.extend(check_windows(state, instance, task));
         findings.extend(
@@ -104,11 +108,24 @@ fn check_stability(inputs: &Inputs, task: &Task, view: &TaskView) -> Option<Find
     is_unstable.then(|| Finding::for_task(Kind::TaskCrashing, task, "crashing every few minutes", advice()))
 }
 
-/// The other obstacles to a start are among the task's impairments.
+/// A missing secret has a check of its own, and damaged files are sent again.
 fn check_runtime(task: &Task, condition: &Condition) -> Option<Finding> {
     let Some(StartObstacle::MissingRuntime(reason)) = &condition.start_obstacle else { return None };
     let advice = "Install it again; `longshore doctor` on that machine says what is missing";
     Some(Finding::for_task(Kind::TaskImpaired, task, "that could not start again", advice).detail(reason.clone()))
+}
+
+fn check_kept(instance: &Instance, task: &Task) -> Option<Finding> {
+    task.change()?;
+    let advice = format!(
+        "Apply your file again. To go back to the snapshot's: `longshore flow upgrade {} --to {}`",
+        instance.name, instance.version
+    );
+    let detail = match task.running_version() {
+        version if version == task.version => "it has other arguments".to_owned(),
+        version => format!("it runs version {version}, and the snapshot has version {}", task.version),
+    };
+    Some(Finding::for_task(Kind::RolloutStalled, task, "changed since the restored snapshot", advice).detail(detail))
 }
 
 fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> {

@@ -47,10 +47,8 @@ pub(super) fn check(inputs: &Inputs, gaps: &PlannedGaps, findings: &mut Vec<Find
             findings.push(warning(kind, worker, texts, advice).critical());
         }
         for (worker, task) in &report.unmanaged {
-            let texts =
-                ["runs an adopted project that the restore has lost", "run adopted projects that the restore has lost"];
-            let advice =
-                "Apply its file again, so that the cluster watches and updates it. `longshore node drain` ends it";
+            let texts = ["runs a task that the restore has lost", "run tasks that the restore has lost"];
+            let advice = "Set the worker's labels and apply your file again, so that the cluster watches and updates the task. `longshore node drain` ends it";
             findings
                 .push(warning(Kind::TaskUnplaced, *worker, texts, advice).critical().detail(format!("task {task}")));
         }

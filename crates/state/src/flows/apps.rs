@@ -68,7 +68,7 @@ impl Flows {
     /// The number of an app's next version. After a restore it skips one for each second of lost history, because
     /// workers may still run the versions that were deployed then.
     fn version_after(&self, newest: &AppVersion) -> u32 {
-        let lost = self.cluster().and_then(|cluster| cluster.lost_history.as_ref());
+        let lost = self.nodes().lost_history();
         // A restore advances the revisions to the Unix time in microseconds.
         let restored_ms = lost.map_or(0, |lost| lost.revisions.end / 1000);
         if self.nodes().has_legacy_rollouts() || newest.installed_ms >= restored_ms {

@@ -5,7 +5,7 @@ use crate::flows::rollout::RolloutSubject;
 use crate::flows::tasks::Task;
 use crate::flows::view::TaskView;
 use longshore_wire::condition::{Condition, Expectation, Observation};
-use longshore_wire::deployment::MIN_READY_TIME_MS;
+use longshore_wire::deployment::{MIN_READY_TIME_MS, NO_SECRET_VALUE};
 use longshore_wire::task::{NodeState, TaskState};
 use longshore_wire::verdict::STARTING_GRACE_MS;
 
@@ -21,7 +21,7 @@ impl Flows {
         let view = self.task_views().of(task, worker, now_ms);
         // A time in the future means that the clock was set back since.
         let age_ms = view.since_ms.map_or(0, |since_ms| now_ms.saturating_add_signed(skew_ms).abs_diff(since_ms));
-        let missing_runtime = self.missing_runtime(task).map(|name| format!("its machine lacks the runtime '{name}'"));
+        let missing_runtime = self.missing_runtime(task);
         let seen = Observation {
             state: view.state,
             status: task.last_status(),
@@ -61,14 +61,33 @@ impl Flows {
         Condition::of(&seen, &Expectation { keeps_running: false, is_exclusive: task.exclusive, start_ms: u64::MAX })
     }
 
-    fn missing_runtime(&self, task: &Task) -> Option<&String> {
+    /// Why a running task would not come back if its process were stopped now, as far as that is known.
+    pub fn restart_obstacle(&self, task: &Task) -> Option<String> {
+        let is_running = task.last_status().is_some_and(|status| status.state == TaskState::Running);
+        if !is_running || !task.should_run() || self.catalog().schedule_of(task).is_some() {
+            return None;
+        }
+        let reported = || Some(self.reported_condition(task).start_obstacle?.to_string());
+        // A worker before 0.9.0 does not report this, and one before 0.5.0 keeps its values.
+        let missing_secret = || {
+            let instance = self.instances.get(&task.instance).filter(|_| self.nodes().can_stage(task.node))?;
+            let versions = self.resolver().secret_versions(task);
+            let mut declared = self.apps.declared_secrets(instance, task.running_version());
+            let name = declared.find(|name| versions.get(*name) == Some(&NO_SECRET_VALUE))?;
+            Some(format!("the secret '{name}' has no value for its worker"))
+        };
+        self.missing_runtime(task).or_else(reported).or_else(missing_secret)
+    }
+
+    fn missing_runtime(&self, task: &Task) -> Option<String> {
         let missing = &self.nodes().node(task.node)?.missing_runtimes;
         if missing.is_empty() || task.is_done() {
             return None;
         }
         let instance = self.instances.get(&task.instance)?;
         let (app, flow) = self.apps.flow_of(instance, instance.version)?;
-        missing.iter().find(|name| *name == app.manifest.runtime_of(flow))
+        let name = app.manifest.runtime_of(flow);
+        missing.contains(name).then(|| format!("its machine lacks the runtime '{name}'"))
     }
 
     /// A start may take as long as its rollout allows. An adoption counts as starting until its trial has passed.

@@ -67,6 +67,9 @@ pub(crate) struct DeploymentRecord {
     /// The last time that the task was sent new secret values.
     #[serde(rename = "secret_delivery", default, skip_serializing_if = "Option::is_none")]
     pub(crate) secret_update: Option<SecretUpdate>,
+    /// See [`Task::is_kept`].
+    #[serde(rename = "kept", default, skip_serializing_if = "is_default")]
+    pub(crate) is_kept: bool,
 }
 
 /// The outcome of a task's switch to a new specification after it has missed the rollout.

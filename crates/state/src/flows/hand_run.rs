@@ -85,7 +85,7 @@ impl Flows {
                 .get(name)
                 .is_some_and(|instance| self.catch_ups().missed_rollout(instance, RolloutSubject::Spec).is_none())
             {
-                self.open_adoption_waves(ctx, name, &StartFlags::default());
+                self.open_waves(ctx, name, &StartFlags::default());
             }
             self.outdate_plans(ctx, name);
         } else if let Some(record) = &mut task.deployment {
@@ -100,12 +100,12 @@ impl Flows {
         let adopts =
             |instance: &Instance| instance.rollout.is_none() && self.apps.adopts_project(instance, instance.version);
         if self.level() >= ADOPTION_WAVES && self.instances.get(name).is_some_and(adopts) {
-            self.open_adoption_waves(ctx, name, flags);
+            self.open_waves(ctx, name, flags);
         }
     }
 
-    /// Gives an instance that has had no rollout the waves in which its adoptions take their turns.
-    fn open_adoption_waves(&mut self, ctx: ApplyContext, name: &str, flags: &StartFlags) {
+    /// Gives an instance that has had no rollout the waves in which it takes over what already runs.
+    pub(super) fn open_waves(&mut self, ctx: ApplyContext, name: &str, flags: &StartFlags) {
         let Some(instance) = self.instances.by_name.get(name).cloned() else { return };
         let options = flags.options.over(instance.rollout_defaults.options());
         let waves = self.new_rollout(ctx, &instance, instance.spec(), options);
@@ -119,7 +119,7 @@ impl Flows {
             Some(AdoptionStage::HandRun) => task.may_begin_adoption() && !task.has_failed_adoption(),
             Some(_) => true,
             None => {
-                let was_restored = self.cluster().is_some_and(|cluster| cluster.lost_history.is_some());
+                let was_restored = self.nodes().lost_history().is_some();
                 let is_unknown = self.level().min(node.supported_level()) < ADOPTION_WAVES
                     || (was_restored && task.status.is_none());
                 is_unknown && self.apps.adopts_project(instance, task.version)

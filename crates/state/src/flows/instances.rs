@@ -80,6 +80,7 @@ impl Flows {
             self.specs().add_first(&mut instance);
         }
         self.instances.inherit_adoption(&mut instance);
+        self.await_unmanaged_tasks(&mut instance);
         self.store_started(ctx, instance, &flags)?;
         self.start_adoptions(ctx, name, &flags);
         self.record_groups(name, spec.per.as_deref());

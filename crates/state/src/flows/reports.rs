@@ -31,6 +31,7 @@ impl Flows {
         self.adopt_tasks(worker, reported);
         self.record_lost_runs(worker, reported);
         self.record_lost_secrets(worker, reported);
+        self.keep_tasks(ctx, worker, reported);
         self.record_lost_tasks(worker, reported, ctx.now_ms);
         let changes = self
             .report_filter()
@@ -80,6 +81,7 @@ impl Flows {
         } else {
             task.has_been_healthy = legacy::verdict::has_been_healthy(&task, status.as_ref());
             task.apply_status(status);
+            task.track_kept();
             self.track_running_spec(&mut task);
             self.track_completion(&task);
             self.verdicts()

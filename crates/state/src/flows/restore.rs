@@ -1,9 +1,10 @@
-//! Prevents exclusive tasks from running twice after a restore, when the workers are ahead of the state.
+//! After a restore the workers are ahead of the state. Their tasks keep running, and no exclusive one may run twice.
 //!
 //! No lease is granted until those of the old Raft group have expired. Tasks without a lease never expire, so
 //! `adoption` waits for their workers to report them.
 
 mod adoption;
+mod kept;
 mod lost_history;
 pub(super) mod reports;
 

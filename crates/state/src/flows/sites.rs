@@ -79,7 +79,7 @@ impl Flows {
 }
 
 /// Warns of workers that adopt by the rules of an earlier release.
-pub fn older_adopters_warning(instance: &str, workers: &[String]) -> String {
+fn older_adopters_warning(instance: &str, workers: &[String]) -> String {
     format!(
         "workers before 0.9.0 may lose settings when '{instance}' adopts their project, so upgrade them first: {}",
         list_names(workers)

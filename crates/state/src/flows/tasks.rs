@@ -350,7 +350,7 @@ impl Flows {
             return self.remove_task(instance, node);
         }
         self.record_started_spec(instance, node);
-        self.retain_previous_labels(instance, node);
+        self.retain_values(instance, node);
         self.data_recorder().record_task_data(instance, node);
         self.tasks.modify(instance, node, |task| {
             task.stop = Some(StopState::Done);
@@ -382,7 +382,7 @@ impl Flows {
 
     pub(crate) fn remove_task(&mut self, instance: &str, node: NodeId) {
         self.record_started_spec(instance, node);
-        self.retain_previous_labels(instance, node);
+        self.retain_values(instance, node);
         self.data_recorder().record_task_data(instance, node);
         self.retain_losses(instance, node);
         self.retain_success(instance, node);

@@ -13,7 +13,7 @@ use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use imbl::OrdMap;
 use longshore_wire::level::SITE_PROBLEMS;
-use longshore_wire::task::TaskStatus;
+use longshore_wire::task::{TaskState, TaskStatus};
 use longshore_wire::{Labels, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -116,7 +116,7 @@ impl Instance {
         if self.per.is_some() { self.group_of(worker) } else { worker.label(self.site_label()).flatten() }
     }
 
-    fn selects(&self, worker: &Node) -> bool {
+    pub(super) fn selects(&self, worker: &Node) -> bool {
         Selector::parse_for_flow(&self.selector).is_ok_and(|selector| selector.matches(worker, worker.state))
     }
 }
@@ -157,7 +157,7 @@ impl Flows {
         let name = instance_of(&status.task);
         self.nodes().is_lost_revision(status.revision)
             && self.level() >= SITE_PROBLEMS
-            && !status.state.is_final()
+            && (!status.state.is_final() || status.state == TaskState::Failed)
             && self.tasks.at(name, worker).is_none()
             && self.instances.get(name).is_none_or(Instance::is_per_site)
             && !self.restored_tasks().is_unmanaged(worker, status)

@@ -112,6 +112,9 @@ impl<'a> RebootGate<'a> {
         {
             return Some(Wait::for_task(WaitReason::ScheduledRun, task));
         }
+        if state.flows.restart_obstacle(task).is_some() {
+            return Some(Wait::for_task(WaitReason::CannotRestart, task));
+        }
         let site =
             site_name(node, instance.site_label()).and_then(|name| self.sites.get(&name)?.tasks.get(&*task.instance));
         let obstacle = Operation::Reboot.obstacle(node.id, self.gate.availability(instance, task, node), site)?;

@@ -26,6 +26,7 @@ pub enum WaitReason {
     ScheduledRun,
     NotReady,
     NotConnected,
+    CannotRestart,
 }
 
 impl Wait {
@@ -37,7 +38,7 @@ impl Wait {
 
     /// Whether the wait may never end without an operator.
     pub const fn is_for_fault(&self) -> bool {
-        matches!(self.reason, WaitReason::NotReady | WaitReason::NotConnected)
+        matches!(self.reason, WaitReason::NotReady | WaitReason::NotConnected | WaitReason::CannotRestart)
     }
 
     /// Continues a sentence after "waits".
@@ -52,6 +53,11 @@ impl Wait {
             }
             WaitReason::NotConnected => {
                 format!("until {worker} is connected, so that the site keeps a working task of {instance}")
+            }
+            WaitReason::CannotRestart => {
+                let task = state.flows.tasks.at(instance, self.worker);
+                let reason = task.and_then(|task| state.flows.restart_obstacle(task)).unwrap_or_default();
+                format!("until {instance} on {worker} could start again ({reason})")
             }
         }
     }

@@ -32,7 +32,7 @@ impl State {
     /// How far a batch's topic has received the batch's stream. `known` is the topic's history as the worker knows it.
     pub fn outbox_position(&self, batch: &OutboxBatch, known: &TopicHistory) -> OutboxPosition {
         let (topic_id, next) = self.topics.stream_position(&batch.topic, batch.stream);
-        let lost = self.cluster().and_then(|cluster| cluster.lost_history.as_ref());
+        let lost = self.nodes().lost_history();
         let lost_revisions = lost.map_or(0..0, |lost| lost.revisions.clone());
         let was_topic_lost = self.flows.nodes().is_lost_revision(known.topic_id);
         OutboxPosition { topic_history: TopicHistory { topic_id, lost_revisions }, next, was_topic_lost }

@@ -78,6 +78,9 @@ pub struct LostHistory {
     pub(crate) earlier_revisions: Vec<Range<u64>>,
     /// The newest reported run, by instance name or task id.
     pub(crate) newest: BTreeMap<String, LastRun>,
+    /// The workers that are drained in the snapshot, and whose desired state has not been set since.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) drained: BTreeSet<NodeId>,
 }
 
 /// The newest reported run of an instance or task that started after the restored snapshot.
@@ -87,6 +90,9 @@ pub(crate) struct LastRun {
     pub(crate) revision: u64,
     /// The run's worker, if the snapshot lacks the instance or has it stopped. The next start prefers that worker.
     pub(crate) unplaced: Option<NodeId>,
+    /// Whether it has kept running there, so that the next start must adopt it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_unmanaged: bool,
 }
 
 impl Nodes {

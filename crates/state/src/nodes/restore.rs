@@ -3,7 +3,8 @@
 use crate::nodes::Nodes;
 use crate::nodes::cluster::{Deletion, LostHistory};
 use crate::outcome::{Outcome, Reply};
-use longshore_wire::level::INCIDENTS;
+use longshore_wire::level::{INCIDENTS, KEPT_TASKS};
+use longshore_wire::task::DesiredNodeState;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,6 +16,11 @@ impl Nodes {
     /// Whether a revision was issued after a snapshot that has been restored since.
     pub fn is_lost_revision(&self, revision: u64) -> bool {
         self.lost_revisions().any(|lost| lost.contains(&revision))
+    }
+
+    /// Whether a revision was issued after the last restore, or there has been none.
+    pub(crate) fn is_after_restore(&self, revision: u64) -> bool {
+        self.lost_history().is_none_or(|lost| revision >= lost.revisions.end)
     }
 
     /// Starts tracking the runs that happened between a snapshot and its restore. Must run after the revision counter
@@ -29,14 +35,20 @@ impl Nodes {
             let oldest = earlier_revisions.remove(0);
             earlier_revisions[0].start = oldest.start;
         }
+        let drained = self.workers().filter(|node| node.desired_state == DesiredNodeState::Drained);
+        let drained = drained.map(|node| node.id).filter(|_| self.level() >= KEPT_TASKS).collect();
         if self.tracks_data()
             && let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut)
         {
-            cluster.lost_history = Some(LostHistory { revisions, earlier_revisions, newest: BTreeMap::new() });
+            cluster.lost_history = Some(LostHistory { revisions, earlier_revisions, newest: BTreeMap::new(), drained });
         }
     }
 
     /// The record of runs from between the restored snapshot and the restore; `None` if no such record exists.
+    pub(crate) fn lost_history(&self) -> Option<&LostHistory> {
+        self.cluster()?.lost_history.as_ref()
+    }
+
     pub(crate) fn lost_history_mut(&mut self) -> Option<&mut LostHistory> {
         Arc::make_mut(self.cluster.as_mut().filter(|cluster| cluster.lost_history.is_some())?).lost_history.as_mut()
     }
@@ -66,7 +78,6 @@ impl Nodes {
     }
 
     fn lost_revisions(&self) -> impl Iterator<Item = &Range<u64>> {
-        let history = self.cluster().and_then(|cluster| cluster.lost_history.as_ref());
-        history.into_iter().flat_map(|lost| lost.earlier_revisions.iter().chain([&lost.revisions]))
+        self.lost_history().into_iter().flat_map(|lost| lost.earlier_revisions.iter().chain([&lost.revisions]))
     }
 }

@@ -25,6 +25,11 @@ impl Nodes {
         }
         let differs = |node: &Node| node.is_worker() && (node.desired_state, node.grace_ms) != (desired, grace_ms);
         for id in nodes {
+            if self.lost_history().is_some_and(|lost| lost.drained.contains(id))
+                && let Some(lost) = self.lost_history_mut()
+            {
+                lost.drained.remove(id);
+            }
             if self.node(*id).is_some_and(differs)
                 && let Some(node) = self.by_id.get_mut(id)
             {

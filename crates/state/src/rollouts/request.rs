@@ -168,7 +168,7 @@ pub(super) fn canary_problem(flows: &Flows, instance: &Instance, rollout: &Rollo
 fn roll_back(builder: &mut PlanBuilder, options: UpgradeOptions) -> Result<(), Failure> {
     let instance = builder.instance();
     let name = &instance.name;
-    if builder.state.flows.has_failed_labels(&instance) {
+    if builder.state.flows.has_unfinished_labels(&instance) {
         return Err(conflict(format!(
             "cannot roll back '{name}': its last change is a label; set that back with `longshore node label`, or run `longshore flow upgrade {name} --to VERSION` for an earlier version"
         )));
@@ -258,7 +258,7 @@ fn purpose(flows: &Flows, instance: &Instance, to: u32, change: &Change) -> Opti
     };
     let is_retried = |task: &Task| {
         (is_behind(task) && (change.is_upgrade || change.overrides.need_rollout()))
-            || (task.has_failed_adoption() && change.names_version)
+            || ((task.has_failed_adoption() || flows.catch_ups().is_kept(instance, task)) && change.names_version)
     };
     let retries_tasks = flows.placed_tasks(instance).any(|(task, node)| is_retried(task) && !freeze.matches(node));
     let has_stragglers = || {
@@ -354,8 +354,16 @@ pub(super) fn is_long_running(flows: &Flows, instance: &Instance) -> bool {
             || earlier.any(|number| instance.specification(number).long_running))
 }
 
-/// Refuses a change that names no version, but would return tasks of a failed rollout to an older one.
+/// Refuses a change that names no version, but would take tasks away from that of a failed rollout or a lost one.
 fn check_keeps_version(flows: &Flows, instance: &Instance, desired: &Specification) -> Result<(), Failure> {
+    if let Some(task) = flows.catch_ups().kept_tasks(instance).find(|task| task.running_version() != desired.version) {
+        return Err(conflict(format!(
+            "this change would start version {} on the data of version {}, which task {} has run since before the restore; name the version that you want with `--app-version`, or apply your file",
+            desired.version,
+            task.running_version(),
+            task.id
+        )));
+    }
     let mut started = flows.specs().started(instance);
     for task in flows.tasks.of_instance(&instance.name).filter(|task| task.revision > instance.revision) {
         started.insert(task.running_spec());

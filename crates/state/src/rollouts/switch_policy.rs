@@ -87,7 +87,8 @@ pub(super) fn current(flows: &Flows, instance: &Instance, task: &Task, node: &No
         !flows.specs().work_differs(instance, &instance.specification(to), &instance.specification(instance.spec()))
             && (is_in_wave || flows.catch_ups().halted_rollout(instance, RolloutSubject::Spec).is_none())
     };
-    let is_target = (has_turn || catches_up()) && !instance.freeze().matches(node);
+    let is_target =
+        (has_turn || catches_up()) && !instance.freeze().matches(node) && !flows.catch_ups().is_kept(instance, task);
     if !is_target && (flows.nodes().can_stage(node.id) || !is_in_wave) {
         SwitchPolicy { wave_wait: WaveWait::Always, ..last }
     } else if is_in_wave {

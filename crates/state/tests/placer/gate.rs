@@ -5,6 +5,7 @@ use super::{EPOCH, commit, connected, id, start};
 use longshore_state::gate::{RebootGate, WaitReason};
 use longshore_state::queue::{Action, Job, QueueCommand};
 use longshore_state::{Canary, Command, Deadlines, RolloutOverrides, State, UpgradeTarget};
+use longshore_wire::deployment::DeploymentStatus;
 use longshore_wire::task::NodeState;
 use longshore_wire::{Digest, RequestId};
 use serde_json::json;
@@ -42,6 +43,34 @@ fn reboot_waits_for_a_catch_up_that_was_released_before_the_next_rollout() {
     assert_eq!(obstacle(state), Some(id(1)));
     commit(state, upgrade(3, Some(Canary::Selector("name=w0".into())))).unwrap();
     assert_eq!(obstacle(state), Some(id(1)));
+}
+
+#[test]
+fn reboot_waits_for_a_task_that_could_not_start_again_unless_it_is_forced() {
+    let mut fixture = Fixture::new("keep");
+    let flow = json!({"args": {}, "data": "keep", "serves": {"till": {"port": "80", "allow": []}}});
+    fixture.install(Digest([2; 32]), &flow);
+    fixture.run(start("a", "all", ""));
+    let state = &mut fixture.state;
+    let task = state.flows().tasks().at("a", id(1)).unwrap();
+    let deployment = DeploymentStatus {
+        version: task.version,
+        start_obstacle: Some("its files are damaged".to_owned().into()),
+        ..DeploymentStatus::default()
+    };
+    let report = json!([{
+        "task": task.id, "revision": task.revision, "state": "running", "restarts": 0, "since_ms": 0,
+        "deployment": deployment,
+    }]);
+    let tasks = serde_json::from_value(report).unwrap();
+    commit(state, Command::ReportTasks { node: id(1), epoch: EPOCH, tasks, ended: Default::default() }).unwrap();
+
+    let wait = |force| {
+        let reboot = Action::Reboot { options: Default::default(), deadline_ms: 60_000, force };
+        RebootGate::new(state, 0).wait(id(1), &reboot).map(|wait| wait.describe(state))
+    };
+    assert_eq!(wait(false).unwrap(), "until a on w1 could start again (its files are damaged)");
+    assert_eq!(wait(true), None);
 }
 
 #[test]

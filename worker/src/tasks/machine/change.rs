@@ -67,8 +67,7 @@ impl TaskMachine {
     pub(super) fn switch_wait(&self, now: u64) -> Option<SwitchWait> {
         let (run, is_hand_run) = (self.run(), self.specs.is_hand_run());
         let cannot_start = run.is_none() && !self.process.is_finished() && !self.inputs.are_complete(self.spec());
-        let is_broken = self.verdict().is_persistent() && !run.is_some_and(Run::has_working_service);
-        let is_working = is_hand_run || (!self.specs.is_new && !cannot_start && !is_broken);
+        let is_working = is_hand_run || (!self.specs.is_new && !cannot_start && !self.verdict().is_persistent());
         let is_paused = self.spec().paused && (run.is_some() || is_hand_run);
         if self.timing.awaits_window() && is_working {
             Some(SwitchWait::Window)

@@ -134,7 +134,7 @@ impl TaskMachine {
             "is paused"
         } else if !self.specs.kind().may_repeat() {
             "is a job"
-        } else if self.specs.is_orphan() || self.missing_input().is_some() {
+        } else if self.specs.is_orphan() || (self.run().is_none() && self.missing_input().is_some()) {
             "lacks something that it needs to start"
         } else {
             self.project.must_replace_containers |= self.project.has_containers();

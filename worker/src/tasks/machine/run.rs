@@ -108,7 +108,7 @@ pub(crate) struct Run {
     pub(crate) throughput: Damper,
     /// Why a rendered value is wrong.
     #[serde(skip)]
-    pub(crate) render_error: Option<String>,
+    pub(crate) render_warning: Option<String>,
     /// Names the limits that the guard cannot enforce.
     #[serde(skip)]
     pub(crate) limits_warning: Option<String>,
@@ -143,7 +143,7 @@ impl Run {
             losses: EventLosses::default(),
             drop_cause: None,
             throughput: Damper::default(),
-            render_error: None,
+            render_warning: None,
             limits_warning: None,
             is_probing: false,
             has_passed_adoption: false,

@@ -146,7 +146,7 @@ impl TaskMachine {
             verdict: Some(verdict),
             waiting: if let State::Waiting(reason) = self.state(now) { Some(reason) } else { None },
             impairment: self.impairment().map(Into::into),
-            start_obstacle: run.and_then(|run| run.render_error.clone()).map(Into::into),
+            start_obstacle: self.start_obstacle().map(Into::into),
             down_services: run.map(Run::down_services).unwrap_or_default(),
             service_failure: process.history.evidence.service_failure.clone(),
             lacks_time_zone: !self.time_zone.is_known(),
@@ -173,11 +173,19 @@ impl TaskMachine {
         (!parts.is_empty()).then(|| parts.join("; "))
     }
 
+    /// Says why a running process could not be followed by another one.
+    fn start_obstacle(&self) -> Option<String> {
+        self.run().filter(|_| !self.specs.is_orphan() && !self.specs.is_hand_run())?;
+        let is_damaged = !self.inputs.has_archive(self.spec()) || self.process.history.awaits_resend;
+        let damage = is_damaged.then(|| "its files are damaged, and the cluster has yet to send them again".to_owned());
+        self.specs.describe_missing_secret(self.spec()).or(damage)
+    }
+
     /// Says how the task differs from its specification, without having failed.
     fn impairment(&self) -> Option<String> {
         let mut parts = Vec::new();
         if let Some(run) = self.run() {
-            parts.extend(run.render_error.clone());
+            parts.extend(run.render_warning.clone());
             parts.extend(run.limits_warning.clone());
             parts.extend(run.project.as_ref().and_then(|verdict| verdict.impairment.clone()));
             parts.extend(self.scheduled.hung_run_warning(run));

@@ -63,10 +63,6 @@ pub(super) fn check(operator: &mut Operator) {
     }
     settle(operator.world);
     for task in placed_tasks(operator.world) {
-        let is_later_run = task.world.memory.had_restore && task.record.is_done() && task.actual.process.is_some();
-        if task.world.coverage.excludes(Exclusion::RestoredAsComplete, is_later_run) {
-            continue;
-        }
         // A worker of 0.4.2 gets no command for a version that lacks a secret, and reports no version. If a restore has
         // lost its task, the cluster knows nothing of its process either, and reports the missing secret.
         let gets_commands = !task.world.is_below_level(task.host.site, SAFE_CHANGES)
@@ -458,6 +454,6 @@ impl std::fmt::Display for Placed<'_> {
 }
 
 /// Whether a rollout of secrets has failed, or has too many failures for returning workers to catch up.
-fn holds_values_back(rollout: &Rollout) -> bool {
+pub(super) fn holds_values_back(rollout: &Rollout) -> bool {
     rollout.state == RolloutState::Failed || rollout.failures > rollout.options.max_failures
 }

@@ -48,6 +48,7 @@ invariants! {
     AdoptionIsRepeatedOnlyOnRequest: 200,
     LostAdoptionIsNoSuccess: 1000,
     AdoptedTaskKeepsRunning: 20,
+    RestoreStopsNoWorkingTask: 50,
     DownSiteIsAnnounced: 10,
     ServingSiteIsResolved: 10,
     FailedJobIsNotResolved: 60,

@@ -19,8 +19,6 @@ pub(super) enum Exclusion {
     HangsLater,
     /// A site that was failing before a rollout, and goes back by itself, does not stop that rollout.
     AlreadyFailing,
-    /// A restore does not repeat completed work, so it leaves a later run of that task alone.
-    RestoredAsComplete,
     /// A restore can lose a version, an adoption, a freeze, a reboot, or the rollout that asked for a local rollback.
     LostByRestore,
     /// A new task that lacks an input, or finds newer data, waits and says why. It has nothing to roll back.

@@ -3,6 +3,7 @@
 use super::MAX_SITES;
 use super::alerts::{self, Service};
 use super::app::{App, Behavior, LEDGER, SITE_LABEL, TILL};
+use super::convergence::holds_values_back;
 use super::coverage::{Coverage, Invariant};
 use super::exclusions::Exclusion;
 use super::interruptions::{self, Interruptions};
@@ -25,11 +26,15 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Memory {
     /// Each site, instance and secret version with which a process has started.
     used_values: BTreeSet<(usize, String, u64)>,
+    /// For each instance, the newest secret version at the last time that one of its rollouts of values had failed.
+    failed_values: BTreeMap<String, u64>,
     /// Each instance, with the versions that the operator has allowed it to leave for an older one.
     pub(super) leavable_versions: BTreeSet<(String, u32)>,
     /// Whether the cluster has had an earlier feature level, whose rules protect less.
     pub(super) had_legacy_rules: bool,
     pub(super) had_restore: bool,
+    /// The tasks that the last restored snapshot was about to end.
+    pub(super) stopping_in_snapshot: BTreeSet<TaskId>,
     /// The sites that must have a till whatever happens to their labels and machines.
     pub(super) shops: BTreeSet<usize>,
     pub(super) has_lost_versions: bool,
@@ -61,6 +66,7 @@ struct Observation {
 
 /// Checks the latest step. Panics if it has violated an invariant.
 pub(super) fn check(world: &mut World) {
+    note_failed_values(world);
     for observation in take_observations(world) {
         working_process_is_stopped_only_for_a_prepared_one(&observation, &world.coverage);
         secrets_move_forward(&observation, world);
@@ -233,7 +239,16 @@ fn working_process_is_stopped_only_for_a_prepared_one(
     }
 }
 
-/// A process gets an older value than one of its predecessors only after an explicit rollback of secrets.
+fn note_failed_values(World { cluster, memory, app, .. }: &mut World) {
+    for instance in cluster.state.flows().instances().iter() {
+        if instance.secret_rollout.as_ref().is_some_and(|last| holds_values_back(&last.rollout)) {
+            memory.failed_values.insert(instance.name.clone(), app.values.keys().last().copied().unwrap_or(0));
+        }
+    }
+}
+
+/// A process gets an older value than one of its predecessors only after an explicit rollback of secrets, or if the
+/// newer one has failed.
 fn secrets_move_forward(Observation { site, instance, transition }: &Observation, world: &mut World) {
     let World { app, memory, coverage, .. } = world;
     let Transition::Started(spec, _) = transition else { return };
@@ -245,8 +260,9 @@ fn secrets_move_forward(Observation { site, instance, transition }: &Observation
         );
         for (newer, value) in app.values.range(version + 1..).filter(|(_, value)| value.secret == *secret) {
             let was_used = memory.used_values.contains(&(*site, instance.clone(), *newer));
+            let has_failed = memory.failed_values.get(instance).is_some_and(|failed| newer <= failed);
             assert!(
-                !was_used || value.rolled_back_on.contains(instance.as_str()),
+                !was_used || has_failed || value.rolled_back_on.contains(instance.as_str()),
                 "an older secret is back without a rollback: {instance} on site {site} has {version} after {newer}"
             );
         }

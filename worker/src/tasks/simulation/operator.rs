@@ -9,7 +9,7 @@ use super::site::{Host, Site};
 use super::world::{REPORT_MS, RESTART_MS, World};
 use longshore_state::{
     Batch, Canary, Command, DesiredInstanceState, Distribution, InstanceSpec, Reply, Rollout, RolloutDefaults,
-    RolloutOverrides, Sealed, SecretCommand, SecretName, State, UpgradeOptions, UpgradeTarget,
+    RolloutOverrides, Sealed, SecretCommand, SecretName, State, UpgradeOptions, UpgradeTarget, WhenLost,
 };
 use longshore_wire::Labels;
 use longshore_wire::data::DataPolicy;
@@ -195,11 +195,13 @@ impl<'a> Operator<'a> {
         self.snapshot = self.world.state().without_outcomes();
     }
 
-    /// Restores the latest snapshot, which may return to any older version, and to the secret values that it had.
+    /// Restores the latest snapshot. New tasks may return to its secret values, and leased ones to its versions.
     pub(super) fn restore(&mut self) {
         self.world.run_for(RESTART_MS);
         self.world.trace(format_args!("operator: restores the snapshot"));
         self.world.memory.had_restore = true;
+        let stopping = self.snapshot.flows().tasks().iter().filter(|task| !task.should_run() && !task.is_done());
+        self.world.memory.stopping_in_snapshot = stopping.map(|task| task.id.clone()).collect();
         self.world.memory.machine_crashes.clear();
         self.world.memory.interruptions = Default::default();
         self.world.memory.released.clear();
@@ -207,13 +209,17 @@ impl<'a> Operator<'a> {
             self.snapshot.flows().apps().get(APP).unwrap().versions.len() < self.world.versions().len();
         self.world.cluster = Cluster::restore(self.snapshot.clone(), self.world.now);
         for instance in self.instances.clone() {
-            self.allow_return_to(instance, 0);
+            let restored = self.snapshot.flows().instances().get(instance);
+            if restored.is_some_and(|it| it.when_lost == WhenLost::Replace) || self.world.had_legacy_rules() {
+                self.allow_return_to(instance, 0);
+            }
             self.allow_older_values(instance);
         }
         for site in 0..self.world.sites.len() {
             self.world.restart(site, |_| ());
             self.world.wake(Event::Proxy(site));
         }
+        super::restores::working_tasks_stay(self.world);
     }
 
     fn allow_older_values(&mut self, instance: &'static str) {

@@ -10,7 +10,7 @@ use super::site::Site;
 use super::world::World;
 use longshore_state::queue::TargetState;
 use longshore_state::{Instance, Rollout, RolloutState, Task};
-use longshore_wire::deployment::{Change, Phase};
+use longshore_wire::deployment::{Change, NO_SECRET_VALUE, Phase};
 use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::task::TaskState;
 
@@ -65,7 +65,12 @@ fn is_settled(world: &World, site: &Site) -> bool {
         let is_switching = actual.process.as_ref().is_some_and(|process| process.replaced_at.is_some());
         !is_undecided && !is_switching && !reported.change.iter().chain(&reported.secrets_change).any(is_in_progress)
     };
-    site.host.downloads.is_empty() && site.tasks.len() <= records().count() && records().all(is_task_settled)
+    let restored = world.state().flows().restored_tasks();
+    let is_expected = |task: &super::task::Task| {
+        let status = task.machine.status(site.host.now);
+        records().any(|record| record.id == status.task) || restored.is_unmanaged(site.host.node, &status)
+    };
+    site.host.downloads.is_empty() && site.tasks.values().all(is_expected) && records().all(is_task_settled)
 }
 
 /// Whether a rollout is making progress, or waiting for a window.
@@ -84,7 +89,11 @@ fn is_rolling_out(world: &World) -> bool {
 fn awaits_reboot(world: &World, site: &Site) -> bool {
     let due = world.state().queue().due(site.host.node);
     let has_started = due.iter().any(|entry| entry.counts[TargetState::Started] > 0);
-    !site.is_online() || has_started || (!due.is_empty() && !has_broken_neighbour(world, site.host.site))
+    let lacks_secret = |task: &super::task::Task| {
+        task.process.is_some() && task.machine.spec().secrets.values().any(|version| *version == NO_SECRET_VALUE)
+    };
+    let must_wait = has_broken_neighbour(world, site.host.site) || site.tasks.values().any(lacks_secret);
+    !site.is_online() || has_started || (!due.is_empty() && !must_wait)
 }
 
 /// Whether the cluster says that a change of the till waits for a broken task, and there is one.
@@ -94,13 +103,14 @@ pub(super) fn waits_for_neighbour(world: &World, instance: &Instance) -> bool {
         && !world.state().rollouts().waits(instance).is_empty()
 }
 
-/// Whether the cluster shows a task as frozen, its instance's catch-up as halted or waiting, or the rollout of its
+/// Whether the cluster shows a task as frozen or kept, its instance's catch-up as halted or waiting, or the rollout of its
 /// adoption as failed.
 pub(super) fn is_held_back(world: &World, task: &Task) -> bool {
     let state = world.state();
     let instance = state.flows().instances().get(&task.instance).unwrap();
     instance.freeze().matches(state.nodes().node(task.node).unwrap())
         || state.rollouts().stall_reason(instance, 0).is_some()
+        || state.flows().catch_ups().is_kept(instance, task)
         || waits_for_neighbour(world, instance)
         || (task.is_hand_run() && instance.rollout.as_ref().is_some_and(|last| last.state == RolloutState::Failed))
 }

@@ -1,8 +1,8 @@
 //! Keeps the start of a stopped instance from moving it away from its data, or dropping its protections, unnoticed.
 
 use longshore_state::{
-    DesiredInstanceState, Distribution, Instance, InstanceSpec, Node, RolloutDefaults, RolloutState, Selector, State,
-    unmatched_selectors,
+    Canary, DesiredInstanceState, Distribution, Instance, InstanceSpec, Node, RolloutDefaults, RolloutState, Selector,
+    State, unmatched_selectors,
 };
 use longshore_wire::data::DataPolicy;
 use longshore_wire::level::GATE;
@@ -32,7 +32,8 @@ pub(super) fn check(state: &State, spec: &InstanceSpec, given: Given) -> Result<
 }
 
 /// Returns warnings about an instance that has just been started.
-pub(super) fn describe_start(before: &State, after: &State, name: &str) -> Vec<String> {
+pub(super) fn describe_start(before: &State, after: &State, spec: &InstanceSpec) -> Vec<String> {
+    let name = &spec.instance;
     let Some(instance) = after.flows().instances().get(name) else { return Vec::new() };
     let mut warnings = unmatched_selectors(after.flows(), before.flows().instances().get(name), instance);
     let workers = Vec::from_iter(after.flows().tasks().of_instance(name).map(|task| task.node));
@@ -48,8 +49,23 @@ pub(super) fn describe_start(before: &State, after: &State, name: &str) -> Vec<S
             "'{name}' has tried this change before, so each worker starts with what it ran, and the rollout of version {} continues from there",
             rollout.to
         ));
+    } else {
+        warnings
+            .extend(before.flows().instances().get(name).and_then(|stopped| unused_canary(stopped, instance, spec)));
     }
     warnings
+}
+
+/// A stopped instance has no working task to spare, so it starts with a change on all workers at once.
+fn unused_canary(stopped: &Instance, started: &Instance, spec: &InstanceSpec) -> Option<String> {
+    let given = spec.flags.as_ref().and_then(|flags| flags.overrides.canary.as_ref());
+    given.or(started.rollout_defaults.canary.as_ref()).filter(|canary| **canary != Canary::Off)?;
+    let (name, version) = (&started.name, started.version);
+    ((stopped.version, &stopped.args) != (version, &started.args)).then(|| {
+        format!(
+            "the canary does not apply, because '{name}' is stopped: version {version} starts on all workers at once. To try it on some first, start '{name}' as it was, and then change it"
+        )
+    })
 }
 
 /// Below feature level 12, a start inherits nothing.

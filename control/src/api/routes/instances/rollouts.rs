@@ -1,5 +1,6 @@
 //! The routes that start or continue a rollout: upgrade, update, rollback and promote.
 
+use super::archive::Target;
 use super::{describe_after_commit, parse_argument, parse_when_lost, placement_text};
 use crate::api::views::changes;
 use crate::api::views::instances::options;
@@ -23,6 +24,9 @@ pub(super) async fn upgrade(api: Api, input: Input<1, (), StartRollout>) -> Resu
 /// Starts a rollback. By default it uses the batch size of the last rollout.
 pub(super) async fn rollback(api: Api, input: Input<1, (), StartRollout>) -> Result<api::Instance, Problem> {
     let mut request = input.body;
+    if request.archive.is_some() {
+        return Err(Problem::invalid("archive: not allowed in a rollback"));
+    }
     if request.auto_rollback == Some(true) {
         return Err(Problem::invalid("auto_rollback: a rollback cannot be rolled back automatically"));
     }
@@ -49,12 +53,16 @@ pub(super) async fn promote(api: Api, input: Input<1, (), PromoteRollout>) -> Re
 
 /// Changes an instance's specification and rolls out the change.
 pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Result<api::Instance, Problem> {
-    let Input { path: [name], body: request, .. } = input;
+    let Input { path: [name], body: mut request, .. } = input;
     if request.rollout.to.is_some() {
         return Err(Problem::invalid("rollout.to: not allowed in an update; use `version` instead"));
     }
     let dry_run = request.dry_run || request.rollout.dry_run;
     let state = api.read(Consistency::Linearizable).await?;
+    let app = state.flows().instances().find(&name)?.app.clone();
+    let target = Target { app: &app, version: request.version, archive: request.rollout.archive.take(), dry_run };
+    let (state, version) = target.resolve(state)?;
+    request.version = version;
     let command = Command::Update(Box::new(parse_update(&state, state.flows().instances().find(&name)?, request)?));
     if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command).await }
 }
@@ -105,12 +113,15 @@ fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> 
 async fn start_rollout(
     api: &Context,
     name: &str,
-    request: StartRollout,
+    mut request: StartRollout,
     to: UpgradeTarget,
 ) -> Result<api::Instance, Problem> {
     let state = api.read(Consistency::Linearizable).await?;
+    let app = state.flows().instances().find(name)?.app.clone();
+    let target = Target { app: &app, version: request.to, archive: request.archive.take(), dry_run: request.dry_run };
+    let (state, version) = target.resolve(state)?;
     let instance = state.flows().instances().find(name)?;
-    let to = request.to.map_or(to, UpgradeTarget::Version);
+    let to = version.map_or(to, UpgradeTarget::Version);
     let command = Command::Upgrade {
         instance: name.to_owned(),
         to,

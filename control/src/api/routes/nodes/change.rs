@@ -10,11 +10,13 @@ use crate::consensus::audit::mark_audited;
 use longshore_api::Consistency;
 use longshore_api::nodes::{self, LabelPlan, LabelTarget, NodeSelector, NodeUpdate};
 use longshore_http::{Input, Problem};
+use longshore_state::gate::interruption_warnings;
 use longshore_state::{Command, MAX_NODES_PER_COMMAND, Node, State};
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 /// Changes the desired state and the labels of one node.
 pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<nodes::Node, Problem> {
@@ -30,6 +32,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
     // A drain may remove these before the response is built.
     let failed_jobs = failed_jobs(&state, node);
     let missing_data = missing_data(&api.group.state(), node);
+    let interruptions = interruptions(&api, &[node.id], &change).remove(&node.id).unwrap_or_default();
     commit_node_update(&api, &change, addressed_roles(&state, node, &name, &change)?).await?;
     let after = site.view(api.read_after_write().await);
     let node = after
@@ -37,7 +40,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
         .node(node.id)
         .ok_or_else(|| Failure::new(Code::NotFound, "the node was removed during the update"))?;
     Ok(with_ended_tasks(
-        nodes::Node { failed_jobs, missing_data, ..api.describe_node(&after, node) },
+        nodes::Node { failed_jobs, missing_data, interruptions, ..api.describe_node(&after, node) },
         &state,
         node,
         &change,
@@ -60,18 +63,27 @@ pub(super) async fn update_all(
         return Err(selector.no_match_error().into());
     }
     let before = api.group.state();
+    let mut interruptions = interruptions(&api, &nodes, &change);
     commit_node_update(&api, &change, nodes.clone()).await?;
     let after = site.view(api.read_after_write().await);
-    let describe = |node| {
+    let describe = |node: &Node| {
+        let interruptions = interruptions.remove(&node.id).unwrap_or_default();
         let (failed_jobs, missing_data) = (failed_jobs(&state, node), missing_data(&before, node));
         with_ended_tasks(
-            nodes::Node { failed_jobs, missing_data, ..api.describe_node(&after, node) },
+            nodes::Node { failed_jobs, missing_data, interruptions, ..api.describe_node(&after, node) },
             &state,
             node,
             &change,
         )
     };
     Ok(nodes.iter().filter_map(|node| after.nodes().node(*node)).map(describe).collect())
+}
+
+/// Says by worker what a change interrupts, if it is a drain.
+fn interruptions(api: &Context, workers: &[NodeId], change: &NodeUpdate) -> BTreeMap<NodeId, Vec<String>> {
+    let state = api.group.state();
+    let drained = workers.iter().filter(|_| change.state == Some(nodes::WantedState::Drained));
+    interruption_warnings(&state, &Vec::from_iter(drained.flat_map(|worker| state.flows().tasks().on(*worker))))
 }
 
 /// Adds the tasks that a change has ended by its labels, given the state `before` it and the changed `node`.

@@ -44,9 +44,9 @@ pub(crate) fn parse_start_flags(
     state: &State,
 ) -> Result<Option<Box<StartFlags>>, Problem> {
     let request = request.unwrap_or_default();
-    if request.to.is_some() || request.dry_run {
+    if request.to.is_some() || request.dry_run || request.archive.is_some() {
         return Err(Problem::invalid(
-            "flags: `to` and `dry_run` are not allowed here; use `version` and `dry_run` of the start",
+            "flags: `to`, `dry_run` and `archive` are not allowed here; use `version`, `dry_run` and `archive` of the start",
         ));
     }
     let flags =

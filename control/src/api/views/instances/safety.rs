@@ -85,7 +85,7 @@ pub(super) fn rollback_preview(state: &State, instance: &Instance) -> Option<api
     if instance.desired_state == DesiredInstanceState::Stopped {
         return None;
     }
-    if state.flows().has_failed_labels(instance) {
+    if state.flows().has_unfinished_labels(instance) {
         return None;
     }
     if instance.rolls_back_secrets() {

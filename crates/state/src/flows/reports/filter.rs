@@ -69,8 +69,11 @@ impl<'a> ReportFilter<'a> {
             status.message = None;
             status.delivery = None;
             // See `is_unmanaged`.
-            let adoption = status.deployment.take().and_then(|reported| reported.adoption);
-            status.deployment = adoption.map(|_| Box::new(DeploymentStatus { adoption, ..Default::default() }));
+            let has_deployments = self.nodes.has_deployments();
+            status.deployment = status.deployment.take().filter(|_| has_deployments).map(|reported| {
+                let DeploymentStatus { version, waiting, adoption, .. } = *reported;
+                Box::new(DeploymentStatus { version, waiting, adoption, ..Default::default() })
+            });
             status.partitions = Vec::new();
             unknown <= MAX_UNKNOWN_ITEMS && has_valid_id
         });

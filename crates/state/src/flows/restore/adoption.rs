@@ -9,7 +9,10 @@
 use crate::flows::Flows;
 use crate::flows::groups::Group;
 use crate::flows::record::Instance;
+use crate::flows::rollout::RolloutState;
 use crate::flows::tasks::Task;
+use crate::nodes::Nodes;
+use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::task::TaskStatus;
 use longshore_wire::{Code, Failure, NodeId, TaskId};
@@ -24,6 +27,20 @@ impl Instance {
     /// Whether a group gets no new tasks, because one from before a restore may still run.
     pub(crate) fn is_adopting(&self, group: Option<&str>) -> bool {
         self.adopt_after.is_some() && group.is_none_or(|value| !self.adopted_groups.contains(value))
+    }
+
+    /// Whether the selector matches a worker, which has the label of `per` if there is one.
+    pub(super) fn has_place_for(&self, worker: &Node) -> bool {
+        self.selects(worker) && (self.per.is_none() || self.group_of(worker).is_some())
+    }
+
+    /// Whether an operator has started the instance, or a rollout of it, since the last restore. A rollback returns
+    /// to what the snapshot has, and so does not count.
+    pub(crate) fn has_changed_since_restore(&self, nodes: &Nodes) -> bool {
+        let rollout = self.rollout.as_ref().filter(|it| it.state == RolloutState::Running || it.has_catch_up());
+        let waves = rollout.filter(|it| !it.awaits_promotion()).or(self.previous_rollout.as_deref());
+        nodes.is_after_restore(self.revision)
+            || waves.is_some_and(|waves| !waves.is_rollback && nodes.is_after_restore(waves.revision))
     }
 }
 
@@ -42,6 +59,8 @@ impl Flows {
         reported.iter().any(|status| {
             self.restored_tasks().adopting_instance(worker, status).is_some()
                 || self.restored_tasks().is_later_run(worker, status)
+                || self.restored_tasks().task_to_keep(worker, status).is_some()
+                || self.restored_tasks().ends_drain(worker, status)
                 || self.resolver().has_unrecorded_secrets(worker, status)
                 || self.is_unrecorded_loss(worker, status)
         })
@@ -69,7 +88,8 @@ impl Flows {
             });
             let mut task = existing.cloned().unwrap_or_else(|| Task::new(instance, node, new_revision));
             if !is_unchanged {
-                adopt_status(&mut task, status, &partitions, new_revision);
+                let is_kept = self.restored_tasks().can_keep(&task, status);
+                adopt_status(&mut task, status, &partitions, (!is_kept).then_some(new_revision));
             }
             self.nodes_mut().last_revision = new_revision;
             self.tasks.insert(Task { unconfirmed: false, ..task });
@@ -138,9 +158,9 @@ impl Flows {
     }
 }
 
-/// Updates a task's record from the reported status. A report includes neither version nor arguments, so a task that
-/// has changed since the snapshot is restarted in place. Completed work is not repeated.
-fn adopt_status(task: &mut Task, status: &TaskStatus, partitions: &BTreeSet<u32>, new_revision: u64) {
+/// Updates a task's record from the reported status. A task that cannot be kept is restarted in place, with
+/// `restart_revision`. Completed work is not repeated.
+fn adopt_status(task: &mut Task, status: &TaskStatus, partitions: &BTreeSet<u32>, restart_revision: Option<u64>) {
     task.partitions = partitions.iter().map(|number| (*number, status.update)).collect();
     task.revoked.clear();
     if status.has_completed() {
@@ -148,7 +168,7 @@ fn adopt_status(task: &mut Task, status: &TaskStatus, partitions: &BTreeSet<u32>
         task.oldest_revision = status.revision;
         task.update = status.update;
         task.status = Some(TaskStatus { task: task.id.clone(), ..status.clone() });
-    } else {
-        task.restart_and_fence(new_revision);
+    } else if let Some(revision) = restart_revision {
+        task.restart_and_fence(revision);
     }
 }

@@ -3,11 +3,12 @@
 
 use super::instance_of;
 use crate::flows::Flows;
-use crate::flows::options::Distribution;
-use crate::flows::record::DesiredInstanceState;
+use crate::flows::options::{Distribution, WhenLost};
+use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::nodes::cluster::LastRun;
 use longshore_wire::NodeId;
+use longshore_wire::level::KEPT_TASKS;
 use longshore_wire::task::TaskStatus;
 
 impl Flows {
@@ -23,15 +24,26 @@ impl Flows {
                 .instances
                 .get(name)
                 .is_some_and(|instance| instance.desired_state != DesiredInstanceState::Stopped);
+            let is_unmanaged =
+                !is_active && self.level() >= KEPT_TASKS && self.restored_tasks().is_unmanaged(worker, status);
             if let Some(lost) = self.nodes_mut().lost_history_mut() {
-                lost.newest.insert(
-                    key.to_owned(),
-                    LastRun { revision: status.revision, unplaced: (!is_active).then_some(worker) },
-                );
+                let run = LastRun { revision: status.revision, unplaced: (!is_active).then_some(worker), is_unmanaged };
+                lost.newest.insert(key.to_owned(), run);
             }
             if is_active {
                 self.move_task_to_data(name, worker);
             }
+        }
+    }
+
+    /// Called when an instance starts. If exclusive tasks of it still run from before the restore, it adopts them.
+    pub(crate) fn await_unmanaged_tasks(&mut self, instance: &mut Instance) {
+        let Some(lost) = self.nodes_mut().lost_history_mut() else { return };
+        let is_own = |key: &str| key == instance.name || key.rsplit_once('-').is_some_and(|it| it.0 == instance.name);
+        let runs = lost.newest.iter_mut().filter(|(key, _)| is_own(key));
+        let has_tasks = runs.fold(false, |found, (_, run)| std::mem::take(&mut run.is_unmanaged) || found);
+        if has_tasks && instance.on != Distribution::All && instance.when_lost == WhenLost::Wait {
+            instance.adopt_after = Some(lost.revisions.start - 1);
         }
     }
 

@@ -9,6 +9,8 @@ use crate::nodes::Nodes;
 use crate::nodes::selector::Selector;
 use longshore_wire::NodeId;
 use longshore_wire::adoption::AdoptionStage;
+use longshore_wire::deployment::Waiting;
+use longshore_wire::level::KEPT_TASKS;
 use longshore_wire::task::{DesiredNodeState, NodeState, TaskStatus};
 
 /// Maximum number of instances for which runs from after a restored snapshot are tracked. The names come from workers,
@@ -18,9 +20,9 @@ const MAX_TRACKED_INSTANCES: usize = 4096;
 /// Recognizes the tasks that workers report from after a restored snapshot.
 #[derive(Clone, Copy)]
 pub struct RestoredTasks<'a> {
-    nodes: &'a Nodes,
+    pub(super) nodes: &'a Nodes,
     instances: &'a Instances,
-    tasks: &'a Tasks,
+    pub(super) tasks: &'a Tasks,
 }
 
 impl<'a> RestoredTasks<'a> {
@@ -35,7 +37,10 @@ impl<'a> RestoredTasks<'a> {
         let is_adoptable = match self.tasks.at(&instance.name, worker) {
             Some(task) => task.unconfirmed && task.should_run() && (is_newer || task.may_run(status.revision)),
             None => {
-                is_newer && self.nodes.node(worker).is_some_and(|node| instance.is_adopting(instance.group_of(node)))
+                // The placer would end a task whose labels the restore has lost.
+                let would_stay = |node| self.nodes.level() < KEPT_TASKS || instance.has_place_for(node);
+                let is_awaited = |node| instance.is_adopting(instance.group_of(node)) && would_stay(node);
+                is_newer && self.nodes.node(worker).is_some_and(is_awaited)
             }
         };
         (is_adoptable && self.may_have_run(worker, &instance.name)).then_some(instance)
@@ -52,7 +57,7 @@ impl<'a> RestoredTasks<'a> {
     /// Whether the status is of a run that started between a snapshot and its restore, and is newer than any such run
     /// reported so far.
     pub(crate) fn is_later_run(self, worker: NodeId, status: &TaskStatus) -> bool {
-        let Some(lost) = self.nodes.cluster().and_then(|cluster| cluster.lost_history.as_ref()) else { return false };
+        let Some(lost) = self.nodes.lost_history() else { return false };
         let name = instance_of(&status.task);
         lost.revisions.contains(&status.revision)
             && self.may_have_run(worker, name)
@@ -70,14 +75,32 @@ impl<'a> RestoredTasks<'a> {
         if self.instances.get(name).is_none_or(Instance::is_singleton) { name } else { status.task.as_str() }
     }
 
-    /// Whether a reported task has adopted a project, and has no record because of a restore. It keeps running until its
-    /// instance has a task on that worker again, or the worker is drained.
+    /// Whether a reported task keeps running, although a restore has lost its record. It does until its instance has a
+    /// task on that worker again or is stopped, or the worker is drained.
     pub fn is_unmanaged(self, worker: NodeId, status: &TaskStatus) -> bool {
-        let stage = status.deployment.as_ref().and_then(|reported| reported.adoption);
-        stage.is_some_and(|stage| stage != AdoptionStage::HandRun)
-            && self.nodes.is_lost_revision(status.revision)
-            && self.tasks.at(instance_of(&status.task), worker).is_none()
-            && self.nodes.node(worker).is_some_and(|node| node.desired_state != DesiredNodeState::Drained)
+        let node = self.nodes.node(worker).filter(|node| node.desired_state != DesiredNodeState::Drained);
+        let Some(node) = node.filter(|_| self.nodes.is_lost_revision(status.revision)) else { return false };
+        let Some(reported) = status.deployment.as_deref() else { return false };
+        let name = instance_of(&status.task);
+        let instance = self.instances.get(name);
+        let is_running =
+            self.nodes.level() >= KEPT_TASKS && !status.state.is_final() && reported.waiting != Some(Waiting::Lease);
+        match (instance, self.tasks.at(name, worker)) {
+            // A worker that joined after the snapshot has another short id now, so its task must be replaced. That waits
+            // for an operator if it would change the version.
+            (Some(instance), Some(task)) => {
+                let differs = task.id != status.task && task.version != reported.version;
+                is_running && differs && task.should_run() && !instance.has_changed_since_restore(self.nodes)
+            }
+            (_, None) if reported.adoption.is_some_and(|stage| stage != AdoptionStage::HandRun) => true,
+            (Some(instance), None) if instance.is_stopped() => {
+                is_running && !self.nodes.is_after_restore(instance.plan_revision)
+            }
+            (Some(instance), None) if instance.on != Distribution::All => {
+                is_running && instance.is_adopting(instance.group_of(node))
+            }
+            (_, task) => is_running && task.is_none(),
+        }
     }
 }
 

@@ -29,7 +29,7 @@ impl Freeze {
 
 impl Rollout {
     /// Whether the rollout has ended, and its target is the instance's specification.
-    pub(super) fn has_catch_up(&self) -> bool {
+    pub(crate) fn has_catch_up(&self) -> bool {
         self.state == RolloutState::Complete || (self.is_retry && self.state == RolloutState::Failed)
     }
 }
@@ -132,6 +132,16 @@ impl<'a> CatchUps<'a> {
     pub fn is_frozen_behind(self, instance: &Instance, task: &Task, node: &Node) -> bool {
         let to = instance.running_rollout().map_or(instance.spec(), Rollout::spec);
         self.is_behind(instance, task, to) && instance.freeze().matches(node)
+    }
+
+    /// Whether a task keeps running what a restore has lost, because no operator has changed its instance since.
+    pub fn is_kept(self, instance: &Instance, task: &Task) -> bool {
+        task.is_kept() && task.should_run() && !instance.has_changed_since_restore(self.nodes)
+    }
+
+    /// The kept tasks whose workers have confirmed that they differ from the restored state.
+    pub fn kept_tasks(self, instance: &'a Instance) -> impl Iterator<Item = &'a Task> {
+        self.tasks.assigned(instance).filter(move |task| self.is_kept(instance, task) && task.change().is_some())
     }
 
     /// Whether the next task on this worker starts with the specification of its last one.

@@ -1,6 +1,7 @@
 //! Keeps values that have failed from reaching further tasks, whichever command or event would bring them.
 
-use super::rollout::{SecretRollout, SecretRolloutKind};
+use super::rollout::{EndedValues, SecretRollout, SecretRolloutKind};
+use crate::flows::Flows;
 use crate::flows::record::Instance;
 use crate::flows::rollout::{Baseline, RolloutState, Turn, TurnResult};
 use crate::flows::secrets::resolver::SecretResolver;
@@ -10,6 +11,7 @@ use longshore_wire::deployment::Phase;
 use longshore_wire::level::VALUE_WAVES;
 use longshore_wire::secret::split_declared;
 use longshore_wire::{NodeId, TaskId};
+use std::sync::Arc;
 
 /// More tasks of an instance have failed with new values than `max_failures` allows, and have not recovered. Until they
 /// do, only they get further values.
@@ -65,9 +67,10 @@ impl SecretResolver<'_> {
     pub(crate) fn withhold_failed_values(self, instance: &Instance, task: &mut Task) {
         let Some((last, node)) = instance.secret_rollout.as_ref().zip(self.nodes.node(task.node)) else { return };
         let is_unproven = last.holds_values_back() || last.rollout.state == RolloutState::Running;
+        let ended = last.ended.get(&task.node);
         if self.gets_labels_in_waves(task.node)
             && is_unproven
-            && let Some(labels) = last.ended_labels.get(&task.node)
+            && let Some(EndedValues { labels, .. }) = ended
         {
             let (current, usage) = (node.merged_labels(), self.label_use(task));
             // Previous labels would admit the previous site's secret values, which a new task must not get.
@@ -77,12 +80,13 @@ impl SecretResolver<'_> {
             task.secrets.previous_labels.clone_from(labels);
             task.secrets.previous_labels.retain(|name, text| usage.includes(name) && current.item(name) != text);
         }
-        if self.nodes.level() < VALUE_WAVES || !last.kind.adds() || !last.holds_values_back() {
+        if self.nodes.level() < VALUE_WAVES || last.kind == SecretRolloutKind::Rollback || !last.holds_values_back() {
             return;
         }
         for declared in self.apps.declared_secrets(instance, task.version) {
             let (app, name) = split_declared(&task.app, declared);
-            let worked = self.secrets.resolve_newest(app, name, node, &last.rollback_withdraws);
+            let own = ended.and_then(|ended| self.secrets.find_version(app, name, node, *ended.secrets.get(declared)?));
+            let worked = own.or_else(|| self.secrets.resolve_newest(app, name, node, &last.rollback_withdraws));
             // A site's first value is not replaced by the app-wide one, which may be a mere sample.
             if let Some((worked, newest)) = worked.zip(self.target_secret(task, declared))
                 && worked.secret == newest.secret
@@ -91,5 +95,34 @@ impl SecretResolver<'_> {
                 task.secrets.previous.entry(declared.clone()).or_insert(worked.version);
             }
         }
+    }
+}
+
+impl Flows {
+    /// Remembers the values of a task that is ending while newer ones are unproven, for the next task on its worker.
+    pub(crate) fn retain_values(&mut self, name: &str, worker: NodeId) {
+        let last = self.instances.get(name).and_then(|instance| instance.secret_rollout.as_ref());
+        let is_unproven = last.is_some_and(|it| it.holds_values_back() || it.rollout.state == RolloutState::Running);
+        let Some(task) = self.tasks.at(name, worker).filter(|_| is_unproven && self.level() >= VALUE_WAVES) else {
+            return;
+        };
+        let mut ended = EndedValues { labels: task.secrets.previous_labels.clone(), ..EndedValues::default() };
+        // A worker that cannot start a task with its new labels has kept the previous ones.
+        let reported = task.deployment_status().and_then(|reported| reported.labels.as_ref());
+        if let Some((reported, sent)) = reported.zip(self.resolver().task_labels(task)) {
+            let rejected = reported.changed_items(&sent).into_iter();
+            ended.labels.extend(rejected.map(|name| (name.clone(), reported.item(&name).to_owned())));
+        }
+        let has_failed = task.turns.secrets.is_some_and(|turn| {
+            turn.result.is_none_or(|result| result == TurnResult::Failed) && turn.recovered_ms.is_none()
+        });
+        if !has_failed {
+            ended.secrets = self.resolver().secret_versions(task);
+        }
+        self.instances.modify(name, |instance| {
+            if let Some(last) = &mut instance.secret_rollout {
+                Arc::make_mut(&mut last.ended).insert(worker, ended);
+            }
+        });
     }
 }

@@ -227,24 +227,11 @@ impl Flows {
             || self.resolver().awaits_previous_labels(worker, reported)
     }
 
-    /// Remembers the labels of a task that is ending before its wave, for the next task on its worker.
-    pub(crate) fn retain_previous_labels(&mut self, name: &str, worker: NodeId) {
-        let Some(task) = self.tasks.at(name, worker).filter(|task| !task.secrets.previous_labels.is_empty()) else {
-            return;
-        };
-        let labels = task.secrets.previous_labels.clone();
-        self.instances.modify(name, |instance| {
-            if let Some(last) = &mut instance.secret_rollout {
-                std::sync::Arc::make_mut(&mut last.ended_labels).insert(worker, labels);
-            }
-        });
-    }
-
-    /// Whether the instance's last change is a label that has failed, which only `node label` can undo.
-    pub fn has_failed_labels(&self, instance: &Instance) -> bool {
+    /// Whether the instance's last change is a label that has failed or is rolling out, which only `node label` can undo.
+    pub fn has_unfinished_labels(&self, instance: &Instance) -> bool {
         instance.secret_rollout_if_latest().is_some_and(|last| {
             let is_waiting = || self.tasks.assigned(instance).any(|task| !task.secrets.previous_labels.is_empty());
-            last.rollout.state == RolloutState::Failed && (last.secrets.is_empty() || is_waiting())
+            last.rollout.state != RolloutState::Complete && (last.secrets.is_empty() || is_waiting())
         })
     }
 }

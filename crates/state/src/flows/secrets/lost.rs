@@ -8,6 +8,8 @@ use crate::flows::secrets::HeldSecrets;
 use crate::flows::secrets::resolver::SecretResolver;
 use crate::flows::tasks::Task;
 use longshore_wire::NodeId;
+use longshore_wire::level::KEPT_TASKS;
+use longshore_wire::secret::split_declared;
 use longshore_wire::task::TaskStatus;
 
 impl<'a> SecretResolver<'a> {
@@ -32,17 +34,22 @@ impl<'a> SecretResolver<'a> {
     /// Returns the status's task and what it keeps, if it has secret versions or labels that a snapshot restore has lost,
     /// and that are not recorded yet. The status must predate the restore, or it could undo a later change.
     fn unrecorded_secrets(self, worker: NodeId, status: &TaskStatus) -> Option<(&'a Task, HeldSecrets)> {
-        let revisions = &self.nodes.cluster()?.lost_history.as_ref()?.revisions;
+        let revisions = &self.nodes.lost_history()?.revisions;
         let reported = status.deployment.as_ref().filter(|_| revisions.contains(&status.revision))?;
         let task = self.tasks.get(self.nodes, &status.task).filter(|task| task.node == worker && task.should_run())?;
         let mut held = task.secrets.clone();
+        // A wave or a rollback may have given it another of the snapshot's values.
+        let keeps_known_values = self.nodes.level() >= KEPT_TASKS && reported.secrets_change.is_none();
         if held.lost.is_empty() {
-            held.lost = reported.secrets.clone();
-            held.lost.retain(|declared, version| {
-                revisions.contains(version)
-                    && self.target_version(task, declared) < revisions.start
-                    && self.secret_versions(task).contains_key(declared)
-            });
+            let declared_now = self.secret_versions(task);
+            for (declared, version) in reported.secrets.iter().filter(|(name, _)| declared_now.contains_key(*name)) {
+                let (target, (app, name)) = (self.target_version(task, declared), split_declared(&task.app, declared));
+                let is_known = keeps_known_values && self.secrets.find_any_version(app, name, *version).is_some();
+                if target < revisions.start && (revisions.contains(version) || is_known) {
+                    held.lost.extend((*version != target).then(|| (declared.clone(), *version)));
+                    held.previous.retain(|other, _| !is_known || other != declared);
+                }
+            }
         }
         if let Some(labels) = reported.labels.as_ref().filter(|_| !task.has_labels_since(revisions.end)) {
             self.keep_reported_labels(task, labels, &mut held);
@@ -67,7 +74,7 @@ impl Task {
     /// Tells the operator to put a value again that only the task's worker has.
     pub fn lost_secret_reason(&self) -> Option<String> {
         let declared = self.secrets.lost.keys().next()?;
-        let (app, name) = longshore_wire::secret::split_declared(&self.app, declared);
+        let (app, name) = split_declared(&self.app, declared);
         Some(format!("it has a newer value than the restored cluster; run `longshore secret put {app}/{name}` again"))
     }
 }

@@ -141,7 +141,7 @@ impl<'a> SecretResolver<'a> {
             let is_last_changed =
                 instance.secret_rollout.as_ref().is_some_and(|last| last.secrets.contains(&format!("{app}/{name}")));
             let has_newest = match task.deployment_status().and_then(|reported| reported.secrets.get(declared)) {
-                _ if task.secrets.lost.contains_key(declared) => true,
+                _ if task.secrets.lost.get(declared).is_some_and(|kept| self.nodes.is_lost_revision(*kept)) => true,
                 Some(version) => *version == newest.version,
                 None if is_in_transit && (newest.version > task.status.as_ref()?.revision || is_last_changed) => false,
                 None => self.current_secret(task, declared)?.version == newest.version,

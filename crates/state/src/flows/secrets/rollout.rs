@@ -32,9 +32,9 @@ pub struct SecretRollout {
     /// The names of the labels that changed.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub labels: BTreeSet<String>,
-    /// What each task that has ended before its wave had in [`HeldSecrets::previous_labels`], by its worker.
+    /// The values of each task that has ended since this rollout began, by its worker.
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
-    pub(crate) ended_labels: Arc<BTreeMap<NodeId, HeldLabels>>,
+    pub(crate) ended: Arc<BTreeMap<NodeId, EndedValues>>,
     /// For a rollout of labels alone: the rollout of secrets that was the last change before, which a rollback undoes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     earlier: Option<Box<Self>>,
@@ -42,6 +42,15 @@ pub struct SecretRollout {
 
 /// The text of some labels, by name. See [`Labels::item`](longshore_wire::Labels::item).
 pub(crate) type HeldLabels = BTreeMap<String, String>;
+
+/// What a task has worked with, for the next task on its worker.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EndedValues {
+    /// The version of each secret, by declared name.
+    pub(crate) secrets: BTreeMap<String, u64>,
+    /// The labels that differ from its worker's.
+    pub(crate) labels: HeldLabels,
+}
 
 /// What one command has changed of an instance's values.
 pub(super) struct ValueChange {
@@ -93,7 +102,7 @@ impl SecretRollout {
             secrets,
             rollback_withdraws: withdraws,
             labels: BTreeSet::new(),
-            ended_labels: Arc::default(),
+            ended: Arc::default(),
             earlier: None,
         }
     }
@@ -292,7 +301,7 @@ impl Flows {
         instance.withdrawn_secrets.retain(|version| stored.contains(version));
         new.rollback_withdraws.retain(|version| stored.contains(version));
         if let Some(last) = instance.secret_rollout.as_ref().filter(|last| last.holds_values_back()) {
-            new.ended_labels = Arc::clone(&last.ended_labels);
+            new.ended = Arc::clone(&last.ended);
         }
         instance.secret_rollout = Some(new);
         if self.nodes().has_legacy_rollouts() {

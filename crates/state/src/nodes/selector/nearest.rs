@@ -10,7 +10,7 @@ const MIN_SIMILARITY: f64 = 0.75;
 impl Selector {
     /// Returns the end of a message about a selector that matches nothing, or else an empty text. `forms` are selectors
     /// that would match, each `LABEL`, `LABEL=VALUE` or `name=NAME`.
-    pub fn suggest(text: &str, forms: &mut dyn Iterator<Item = String>) -> String {
+    fn suggest(text: &str, forms: &mut dyn Iterator<Item = String>) -> String {
         let typed = text.to_lowercase().replace([' ', '"', '\''], "");
         let similarity = |form: &str| {
             let form = form.to_lowercase();

@@ -26,7 +26,8 @@ impl RolloutView<'_> {
             Need::Sent => switch_policy::is_pending(task) && turn.is_none_or(|turn| turn.result.is_none()),
             Need::Nothing | Need::Renumber | Need::Verify | Need::Unstage => false,
         };
-        if would_switch && self.freeze.matches(node) { Need::Nothing } else { need }
+        let stays = || self.freeze.matches(node) || self.state.flows.catch_ups().is_kept(self.instance, task);
+        if would_switch && stays() { Need::Nothing } else { need }
     }
 
     pub(super) fn spec_position(&self, task: &Task, node: &Node, need: Need) -> Position {

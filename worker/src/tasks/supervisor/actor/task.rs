@@ -415,7 +415,7 @@ impl Task {
         self.begin_services(&plan);
         self.render_fingerprint = plan.rendered;
         if let Some(run) = self.machine.run_mut() {
-            run.render_error = warning;
+            run.render_warning = warning;
         }
         self.recorded_use = None;
         self.record_data_use().await?;

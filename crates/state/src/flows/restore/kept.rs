@@ -1,0 +1,100 @@
+//! Leaves a task running that has changed since the restored snapshot.
+//!
+//! Its worker is sent the restored specification with the instruction to wait. If that is what the task runs, nothing
+//! else happens. Otherwise the task is *kept*: no wave takes it until an operator has changed its instance again.
+
+use crate::flows::Flows;
+use crate::flows::options::StartFlags;
+use crate::flows::record::DesiredInstanceState;
+use crate::flows::restore::reports::RestoredTasks;
+use crate::flows::rollout::RolloutSubject;
+use crate::flows::tasks::Task;
+use crate::outcome::ApplyContext;
+use longshore_wire::NodeId;
+use longshore_wire::deployment::WaveWait;
+use longshore_wire::level::KEPT_TASKS;
+use longshore_wire::task::{DesiredNodeState, TaskState, TaskStatus};
+
+impl<'a> RestoredTasks<'a> {
+    /// Whether a status is from between the snapshot and the restore, and its process can stay.
+    pub(super) fn can_keep(self, task: &Task, status: &TaskStatus) -> bool {
+        self.nodes.level() >= KEPT_TASKS
+            && self.nodes.is_lost_revision(status.revision.max(status.update))
+            && !status.state.is_final()
+            && task.id == status.task
+            && !task.leased
+            && self.nodes.can_stage(task.node)
+    }
+
+    /// Returns a status's task, if its record has yet to learn of that process.
+    pub(super) fn task_to_keep(self, worker: NodeId, status: &TaskStatus) -> Option<&'a Task> {
+        let task = self.tasks.get(self.nodes, &status.task).filter(|task| task.node == worker)?;
+        let is_news =
+            task.status.as_ref().is_none_or(|known| (known.revision, known.update) < (status.revision, status.update));
+        // A task that had ended in the snapshot was started again since. A stop that is in progress may be newer.
+        (is_news && !task.must_stop() && !task.unconfirmed && self.can_keep(task, status)).then_some(task)
+    }
+
+    /// Whether a status proves that its worker was made ready after the snapshot, in which it is drained.
+    pub(super) fn ends_drain(self, worker: NodeId, status: &TaskStatus) -> bool {
+        self.nodes.lost_history().is_some_and(|lost| {
+            lost.drained.contains(&worker) && lost.revisions.contains(&status.revision) && !status.state.is_final()
+        })
+    }
+}
+
+impl Flows {
+    /// Records the reported tasks that have changed since the snapshot, and the drain or pause that has ended for them.
+    pub(crate) fn keep_tasks(&mut self, ctx: ApplyContext, worker: NodeId, reported: &[TaskStatus]) {
+        for status in reported {
+            // Neither change can fail.
+            if self.restored_tasks().ends_drain(worker, status) {
+                let _ = self.nodes_mut().set_desired_state(&[worker], DesiredNodeState::Ready, None);
+            }
+            let Some(mut task) = self.restored_tasks().task_to_keep(worker, status).cloned() else { continue };
+            let name = task.instance.clone();
+            let was_resumed = task.state() == TaskState::Paused && status.state == TaskState::Running;
+            task.keep(status, self.next_revision(ctx));
+            self.tasks.insert(task);
+            if was_resumed {
+                let _ = self.set_instance(ctx, &name, DesiredInstanceState::Running);
+            }
+            // An instance that was started after the restore takes its tasks over in waves.
+            let instance = self.instances.get(&name).filter(|it| self.nodes().is_after_restore(it.revision));
+            if instance.is_some_and(|it| self.catch_ups().missed_rollout(it, RolloutSubject::Spec).is_none()) {
+                self.open_waves(ctx, &name, &StartFlags::default());
+            }
+            self.outdate_plans(ctx, &name);
+        }
+    }
+}
+
+impl Task {
+    fn keep(&mut self, status: &TaskStatus, revision: u64) {
+        let started_revision = status.started_revision();
+        self.stop = None;
+        self.turns.spec.take_if(|turn| turn.result.is_none());
+        self.status = Some(status.clone());
+        self.oldest_revision = self.oldest_revision.min(started_revision);
+        self.update = revision;
+        let record = self.reissue(revision);
+        record.attempt = revision;
+        record.restart_revision = started_revision;
+        record.wave_wait = WaveWait::Always;
+        record.is_kept = true;
+    }
+
+    /// Whether the task may run something that a restore has lost. `CatchUps::is_kept` says whether that stays.
+    pub(crate) fn is_kept(&self) -> bool {
+        self.deployment.as_ref().is_some_and(|record| record.is_kept)
+    }
+
+    /// Notes that a kept task runs what the cluster wants. Call this after its status has changed.
+    pub(in crate::flows) fn track_kept(&mut self) {
+        if self.runs_desired_spec()
+            && let Some(record) = &mut self.deployment
+        {
+            record.is_kept = false;
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! A restore stops and downgrades no working task.
+
+use crate::harness::changes::{Fleet, assert_mentions};
+use crate::harness::process::{wait_feature_level, wait_for};
+use crate::harness::secrets::wait_task;
+
+fn start(workers: usize) -> Fleet {
+    let fleet = Fleet::start(workers, "");
+    wait_feature_level(&fleet.cli);
+    fleet.deploy("till", "");
+    fleet
+}
+
+fn wait_no_problem_of_the_restore(fleet: &Fleet) {
+    wait_for("the tasks to match the cluster", || {
+        let status = String::from_utf8_lossy(&fleet.cli.run(&["status"]).stdout).into_owned();
+        if status.contains("restore has lost") || status.contains("restored snapshot") { Err(status) } else { Ok(()) }
+    });
+}
+
+#[test]
+fn a_newer_version_keeps_running_until_the_file_is_applied_again() {
+    let mut fleet = start(2);
+    for worker in ["w1", "w2"] {
+        fleet.run(&format!("node label {worker} site={worker}"), 0);
+    }
+    let file = "[flows.till]\napp = 'till'\nrollout = { min_ready = '1s' }\n\
+        [flows.db]\napp = 'till'\non = 1\nper = 'site'\nrollout = { min_ready = '1s' }\n";
+    fleet.apply(file, "", 0);
+    fleet.save_snapshot();
+    fleet.deploy("till", "");
+    fleet.apply(file, "", 0);
+    fleet.restore();
+
+    let summaries = ["till", "db"].map(|name| format!("{name}: 2 tasks changed since the restored snapshot"));
+    fleet.wait_status(&[&summaries[0], &summaries[1], "it runs version 2, and the snapshot has version 1"]);
+    assert_mentions(&fleet.run("flow update till --where site", 4), &["--app-version"]);
+    fleet.apply(file, "", 0);
+    wait_no_problem_of_the_restore(&fleet);
+    let applied = fleet.instance("till")["version"].to_string();
+    for task in ["till-w1", "till-w2", "db-w1", "db-w2"] {
+        assert_eq!(fleet.starts(task), ["1", "2", &applied], "{task}");
+    }
+}
+
+#[test]
+fn an_operator_can_return_to_the_version_of_the_snapshot_in_waves() {
+    let mut fleet = start(2);
+    fleet.run("flow start till --batch 1 --min-ready 1s --wait", 0);
+    fleet.save_snapshot();
+    fleet.deploy("till", "");
+    fleet.run("flow upgrade till", 0);
+    fleet.restore();
+    fleet.wait_status(&["till: 2 tasks changed since the restored snapshot"]);
+
+    for worker in ["w1", "w2"] {
+        fleet.touch(&format!("crash-till-{worker}-1"));
+    }
+    fleet.run("flow upgrade till --to 1", 1);
+    let mut versions = ["till-w1", "till-w2"].map(|task| fleet.starts(task).pop().unwrap());
+    versions.sort();
+    assert_eq!(versions, ["1", "2"]);
+}
+
+#[test]
+fn tasks_that_the_snapshot_lacks_keep_their_processes_and_are_taken_over() {
+    let mut fleet = start(3);
+    fleet.run("node label --where name!=w2 open", 0);
+    fleet.run("flow start till --where open --min-ready 1s --wait", 0);
+    fleet.run("node drain w3", 0);
+    fleet.save_snapshot();
+    fleet.run("node label w2 open", 0);
+    fleet.run("node ready w3", 0);
+    let later = [
+        "flow start till --name sign --where name=w1 --min-ready 1s --wait",
+        "flow start till --name db --on one --when-lost wait --where name!=w3 --min-ready 1s --wait",
+    ];
+    for command in later {
+        fleet.run(command, 0);
+    }
+    for worker in ["w2", "w3"] {
+        wait_task(&fleet.cli, "till", worker, |task| task["state"] == "running");
+    }
+    let tasks = ["till-w1", "till-w2", "till-w3", "sign-w1", "db-w1", "db-w2"];
+    let before = tasks.map(|task| fleet.starts(task));
+    fleet.restore();
+
+    wait_task(&fleet.cli, "till", "w3", |task| task["state"] == "running");
+    fleet.wait_status(&["that the restore has lost", "w1", "w2"]);
+    fleet.run("node label w2 open", 0);
+    for command in later {
+        fleet.run(command, 0);
+    }
+    wait_task(&fleet.cli, "till", "w2", |task| task["state"] == "running");
+    wait_no_problem_of_the_restore(&fleet);
+    assert_eq!(tasks.map(|task| fleet.starts(task)), before);
+}
