@@ -31,6 +31,10 @@ pub(crate) enum FleetChange {
     Apply,
     /// A new value of its secret
     Secret,
+    /// A new value of a label that it reads, for all workers
+    Label,
+    /// A restore of the snapshot from before a new version, which must restart no task. Needs --nodes 1
+    Restore,
     /// A reboot of every simulated machine
     Reboot,
 }

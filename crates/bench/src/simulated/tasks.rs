@@ -4,7 +4,7 @@
 //! downloading ─▶ switching ─▶ running ─ min_ready ─▶ healthy
 //! ```
 
-use longshore_wire::deployment::{Deployment, DeploymentStatus, MIN_READY_TIME_MS, Phase};
+use longshore_wire::deployment::{Deployment, DeploymentStatus, MIN_READY_TIME_MS, Phase, WaveWait};
 use longshore_wire::task::{NodeState, TaskSpec, TaskState, TaskStatus};
 use longshore_wire::verdict::Verdict;
 use longshore_wire::worker::{Report, WorkerCommand};
@@ -27,6 +27,8 @@ struct Task {
     /// The specification of the process, if there is one, and when it started in Unix milliseconds.
     running: Option<(TaskSpec, u64)>,
     stage: Stage,
+    /// Whether it was sent another version, with the instruction to wait.
+    is_due: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -41,14 +43,21 @@ impl Tasks {
     /// Carries out the commands about tasks and archives.
     pub(super) fn obey(&mut self, command: WorkerCommand) {
         match command {
-            WorkerCommand::Deploy(deployment) => {
-                let (old, spec) = (self.by_id.remove(&deployment.spec.task), &deployment.spec);
-                let is_same = |old: &&Task| {
+            WorkerCommand::Deploy(mut deployment) => {
+                let (old, spec) = (self.by_id.remove(&deployment.spec.task), &mut deployment.spec);
+                let running = old.as_ref().and_then(|old| old.running.clone());
+                let held =
+                    running.as_ref().map(|(running, _)| running).filter(|_| deployment.wave_wait != WaveWait::Never);
+                let is_due = held.is_some_and(|held| held.digest != spec.digest);
+                if let Some(held) = held {
+                    (spec.version, spec.digest) = (held.version, held.digest);
+                }
+                let must_restart = running.as_ref().is_some_and(|(it, _)| deployment.restart_revision > it.revision);
+                let is_same = |old: &Task| {
                     old.deployment.spec.digest == spec.digest && has_same_values(&old.deployment.spec, spec)
                 };
-                let stage = old.as_ref().filter(is_same).map_or(Stage::Downloading, |old| old.stage);
-                self.by_id
-                    .insert(spec.task.clone(), Task { deployment, running: old.and_then(|old| old.running), stage });
+                let stage = old.filter(|old| is_same(old) && !must_restart).map_or(Stage::Downloading, |old| old.stage);
+                self.by_id.insert(spec.task.clone(), Task { deployment, running, stage, is_due });
             }
             WorkerCommand::Stop { task, .. } => drop(self.by_id.remove(&task)),
             WorkerCommand::DropArchives { digests } => self.archives.retain(|digest| !digests.contains(digest)),
@@ -111,7 +120,7 @@ impl Task {
             (Stage::Running { .. }, _) => (TaskState::Running, None, Verdict::Pending),
             (Stage::Healthy, _) => (TaskState::Running, None, Verdict::Healthy),
         };
-        let change = phase.map(Into::into);
+        let change = phase.or(self.is_due.then_some(Phase::Due)).map(Into::into);
         let (change, secrets_change) = if has_same_values(spec, desired) { (change, None) } else { (None, change) };
         let deployment = DeploymentStatus {
             version: spec.version,
