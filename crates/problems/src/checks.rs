@@ -16,12 +16,6 @@ pub use workers::disconnect_reason;
 use crate::scan::{Inputs, Scan};
 use planned::PlannedGaps;
 
-/// Whether a control node is restarting for a reboot, new settings or an upgrade, and is on time.
-pub(crate) fn is_control_restarting(inputs: &Inputs) -> bool {
-    let gaps = PlannedGaps::new(inputs);
-    inputs.controls.iter().any(|node| gaps.command(*node).is_some())
-}
-
 /// Finds all problems. Causes come before their effects, which is the order of a list within a severity.
 pub fn run_checks(inputs: Inputs) -> Scan {
     let gaps = PlannedGaps::new(&inputs);

@@ -20,7 +20,6 @@ use longshore_state::{CaseId, Command, Headline, MAX_CASES_PER_COMMAND, OpenCase
 use longshore_wire::NodeId;
 use longshore_wire::level::PROBLEMS;
 use longshore_wire::level::SITE_PROBLEMS;
-use quorum::QuorumOutage;
 use services::DownServices;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -44,7 +43,6 @@ pub struct Monitor {
     /// The workers that are down for any cause that has not been announced.
     outages: HashMap<NodeId, Timers>,
     services: DownServices,
-    quorum: QuorumOutage,
     /// When each problem may be announced again, and when its end may.
     next_open_ms: HashMap<Arc<ProblemId>, u64>,
     next_close_ms: HashMap<Arc<ProblemId>, u64>,
@@ -95,7 +93,7 @@ impl Monitor {
         self.next_open_ms.retain(|_, next_ms| *next_ms > now_ms);
         self.next_close_ms.retain(|_, next_ms| *next_ms > now_ms);
         let due = self.record_findings(scan, now_ms);
-        let mut commands = Vec::from_iter(self.quorum.due_command(&scan.inputs));
+        let mut commands = Vec::from_iter(quorum::due_command(&scan.inputs));
         commands.extend(self.open(scan, &due, now_ms));
         let is_present = |case: &CaseId| self.cases.get(case).is_some_and(|it| it.presence == Presence::SeenAt(now_ms));
         commands.extend(self.services.forget_recovered(scan.inputs.state.open_problems(), is_present, now_ms));

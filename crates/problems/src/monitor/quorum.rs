@@ -3,7 +3,6 @@
 
 use super::CRITICAL_DELAY_MS;
 use super::events::new_event;
-use crate::checks::is_control_restarting;
 use crate::scan::Inputs;
 use longshore_api::status::{ProblemKind, ProblemSubject};
 use longshore_state::{CaseFacts, Headline, ProblemCommand, ProblemId};
@@ -11,33 +10,23 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-#[derive(Debug, Default)]
-pub(super) struct QuorumOutage {
-    /// Whether a planned restart explains the outage. The nodes report it for longer than that restart lasts.
-    is_planned: bool,
-}
-
-impl QuorumOutage {
-    pub(super) fn due_command(&mut self, inputs: &Inputs) -> Option<ProblemCommand> {
-        let outage_ms = recent_outage_ms(inputs);
-        self.is_planned = outage_ms.is_some() && (self.is_planned || is_control_restarting(inputs));
-        let outage_ms = outage_ms.filter(|outage_ms| *outage_ms >= CRITICAL_DELAY_MS)?;
-        let (kind, subject) = (ProblemKind::NoQuorum.to_string(), ProblemSubject::Cluster.to_string());
-        let problem = Arc::new(ProblemId { kind, is_critical: true, subject, name: None });
-        if self.is_planned || inputs.state.open_problems().contains(&(Arc::clone(&problem), None)) {
-            return None;
-        }
-        let length = humantime::format_duration(Duration::from_secs(outage_ms / 1000));
-        let message = format!("The control nodes had no quorum for about {length}, and could send no alert");
-        let event = new_event("problem.opened", message.clone(), &problem, None)
-            .with("count", 1)
-            .with("message", &message)
-            .with("advice", "See what is down now with `longshore status`")
-            .with("duration_ms", outage_ms);
-        let facts = CaseFacts { amount: 1, worker_name: None, occurred_ms: None, services: BTreeSet::new() };
-        let headline = Arc::new(Headline::Fixed(message));
-        Some(ProblemCommand::Open { problem, headline, cases: vec![(None, facts)], event })
+pub(super) fn due_command(inputs: &Inputs) -> Option<ProblemCommand> {
+    let outage_ms = recent_outage_ms(inputs).filter(|outage_ms| *outage_ms >= CRITICAL_DELAY_MS)?;
+    let (kind, subject) = (ProblemKind::NoQuorum.to_string(), ProblemSubject::Cluster.to_string());
+    let problem = Arc::new(ProblemId { kind, is_critical: true, subject, name: None });
+    if inputs.state.open_problems().contains(&(Arc::clone(&problem), None)) {
+        return None;
     }
+    let length = humantime::format_duration(Duration::from_secs(outage_ms / 1000));
+    let message = format!("The control nodes had no quorum for about {length}, and could send no alert");
+    let event = new_event("problem.opened", message.clone(), &problem, None)
+        .with("count", 1)
+        .with("message", &message)
+        .with("advice", "See what is down now with `longshore status`")
+        .with("duration_ms", outage_ms);
+    let facts = CaseFacts { amount: 1, worker_name: None, occurred_ms: None, services: BTreeSet::new() };
+    let headline = Arc::new(Headline::Fixed(message));
+    Some(ProblemCommand::Open { problem, headline, cases: vec![(None, facts)], event })
 }
 
 /// For how long the cluster was without a quorum, if that has just ended. A gap of only some nodes was a partition.
