@@ -6,7 +6,11 @@ use crate::harness::middleboxes::TestCa;
 use crate::harness::process::{Cli, stderr, wait_feature_level, wait_for};
 use crate::harness::receiver::{Receiver, SECRET_PATH, event_fields};
 use crate::harness::single::SingleNode;
+use crate::harness::small_disk::SmallDisk;
+use longshore_testkit::or_skip;
 use serde_json::{Value, json};
+use std::fs::File;
+use std::time::{Duration, SystemTime};
 
 /// Waits until the entry for `name` in `webhook list` satisfies `predicate`.
 fn wait_listed(cli: &Cli, name: &str, predicate: impl Fn(&Value) -> bool) {
@@ -233,7 +237,7 @@ fn heartbeats_stop_without_a_quorum_whose_loss_is_announced_afterwards() {
         cluster.controls[*index].kill();
     }
     // Two heartbeats would be due in this time, and a shorter outage is not announced.
-    std::thread::sleep(std::time::Duration::from_secs(45));
+    std::thread::sleep(Duration::from_secs(45));
     assert_eq!(receiver.messages("alive", "200").len(), sent);
     for index in others {
         cluster.controls[index].start(&[]);
@@ -242,4 +246,59 @@ fn heartbeats_stop_without_a_quorum_whose_loss_is_announced_afterwards() {
     let messages = receiver.wait("ops", "200", |it| event_fields(it, "problem").contains(&json!("no_quorum")));
     let lengths = event_fields(&messages, "duration_ms");
     assert!(lengths.iter().any(|length| length.as_u64() >= Some(35_000)), "{lengths:?}");
+}
+
+#[test]
+fn a_full_disk_is_announced_and_stops_the_heartbeats() {
+    let mut disk = Err(String::new());
+    let single = SingleNode::start_with(|dir, _| {
+        disk = SmallDisk::mount(&dir.join("data"), "112m");
+        "[limits]\ndisk_low_mib = 36\n".to_owned()
+    });
+    let Some(disk) = or_skip(disk) else { return };
+    let (cli, receiver) = (single.cli(), Receiver::start(None));
+    wait_feature_level(&cli);
+    receiver.add(&cli, "ops", "problem", "200");
+    receiver.add(&cli, "alive", "heartbeat", "200");
+    receiver.wait("alive", "200", |messages| !messages.is_empty());
+
+    disk.fill_leaving(30 << 20);
+    wait_for("writes to be rejected", || cli.try_json(&["kv", "put", "probe", "value"]).err().ok_or_else(String::new));
+    let sent = receiver.messages("alive", "200").len();
+    // The announcement waits for longer than the interval of the heartbeats.
+    receiver.wait("ops", "200", |messages| event_fields(messages, "problem").contains(&json!("disk_full")));
+    assert_eq!(receiver.messages("alive", "200").len(), sent);
+    disk.remove_ballast();
+    receiver.wait("alive", "200", |messages| messages.len() > sent);
+}
+
+#[test]
+fn a_restart_of_the_only_control_node_is_announced_only_if_it_was_long() {
+    let mut single = SingleNode::start();
+    let (cli, receiver) = (single.cli(), Receiver::start(None));
+    wait_feature_level(&cli);
+    receiver.add(&cli, "alive", "heartbeat", "200");
+    let file = single.dir.path().join("data/last-quorum");
+    let backdate = || File::open(&file)?.set_modified(SystemTime::now() - Duration::from_secs(3600));
+    // The hour for which the node has run must not count as an outage.
+    wait_for("the time of the quorum", || backdate().map_err(|error| error.to_string()));
+    wait_for("a newer time", || match file.metadata().unwrap().modified().unwrap().elapsed().unwrap_or_default() {
+        age if age.as_secs() < 3600 => Ok(()),
+        age => Err(format!("{age:?}")),
+    });
+    let announced_after_start = |single: &mut SingleNode| {
+        single.control.start(&[]);
+        // A heartbeat follows the announcements of a scan.
+        let sent = receiver.messages("alive", "200").len();
+        receiver.wait("alive", "200", |messages| messages.len() > sent);
+        cli.text(&["events", "--kind", "problem.opened"])
+    };
+
+    single.control.terminate();
+    let events = announced_after_start(&mut single);
+    assert!(!events.contains("no quorum"), "{events}");
+    single.control.terminate();
+    backdate().unwrap();
+    let events = announced_after_start(&mut single);
+    assert!(events.contains("no quorum for about 1h"), "{events}");
 }

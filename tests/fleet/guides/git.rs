@@ -38,7 +38,9 @@ fn bad_commit_is_rolled_out_once_and_is_a_problem_until_it_is_fixed() {
     machine.start("\"$(git --exec-path)/git-daemon\" --listen=127.0.0.1 --export-all --base-path=.");
     fs::write(machine.dir.path().join("repository.txt"), "git://127.0.0.1/fleet\n").unwrap();
     fs::write(machine.dir.path().join("fleet/fleet.toml"), FLEET).unwrap();
-    let working = |version: u32| format!("echo version {version} runs; exec sleep 600");
+    let working = |version: u32| {
+        format!("echo version {version} runs; while [ ! -e /run/crash-$LONGSHORE_INSTANCE ]; do sleep 1; done; exit 2")
+    };
     commit(&machine, "till", &working(1));
     commit(&machine, "sign", &working(1));
     machine.follow_guide("guides/following-git.md");
@@ -53,6 +55,15 @@ fn bad_commit_is_rolled_out_once_and_is_a_problem_until_it_is_fixed() {
     wait_version(&machine, "till", 3);
     machine.retry("sh -c '! longshore status | grep follow:'");
     assert_eq!(machine.retry("longshore events --kind rollout.failed -o json | wc -l"), "1");
+
+    // A good commit during an unrelated crash fails only for as long as that lasts.
+    machine.retry("touch /run/crash-sign");
+    machine.retry("longshore status | grep 'sign: .*crashing'");
+    commit(&machine, "till", &working(4));
+    wait_version(&machine, "till", 4);
+    machine.retry("longshore status | grep 'follow: .*failed'");
+    machine.retry("rm /run/crash-sign");
+    machine.retry("longshore flow run follow --wait");
 
     // A short outage of the git server is no failure.
     machine.retry("mv fleet/.git fleet.git");

@@ -1,4 +1,4 @@
-//! The guide to logs and metrics, and the copy of tasks' output in the journal.
+//! The guide to logs and metrics, the copy of tasks' output in the journal, and pages through Alertmanager.
 
 use crate::harness::guides::{Machine, code_blocks, find_command};
 use crate::harness::process::wait_for;
@@ -12,6 +12,33 @@ use std::time::{Duration, SystemTime};
 const GUIDE: &str = "guides/logs-and-metrics.md";
 /// Names a directory with what the guide's packages install in `/usr`.
 const PACKAGES_VAR: &str = "LONGSHORE_TEST_MONITORING";
+const ALERTMANAGER_CONFIG: &str = "
+route: { receiver: pager, group_by: [alertname, worker], group_wait: 0s }
+receivers: [{ name: pager, webhook_configs: [{ url: 'http://127.0.0.1:9000' }] }]
+";
+const PROMETHEUS_CONFIG: &str = concat!(
+    "
+global: { scrape_interval: 1s, evaluation_interval: 1s }
+alerting: { alertmanagers: [{ static_configs: [{ targets: ['127.0.0.1:9093'] }] }] }
+scrape_configs:
+  - job_name: longshore
+    authorization: { credentials_file: prometheus.token }
+    static_configs: [{ targets: ['127.0.0.1:8138'] }]
+rule_files: ['",
+    env!("CARGO_MANIFEST_DIR"),
+    "/packaging/prometheus/alerts.yml']"
+);
+/// Prints the summary of each page. A page for several shops has none.
+const PAGER_SCRIPT: &str = "
+import http.server, json
+class Pager(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        page = json.loads(self.rfile.read(int(self.headers['Content-Length'])))
+        print(page['commonAnnotations'].get('summary'), flush=True)
+        self.send_response(200)
+        self.end_headers()
+http.server.HTTPServer(('127.0.0.1', 9000), Pager).serve_forever()
+";
 
 /// Deploys and starts an app whose only flow is a shell script.
 fn start_script(machine: &Machine, name: &str, script: &str, selector: &str) {
@@ -159,4 +186,35 @@ fn the_lines_and_samples_from_an_outage_arrive_afterwards() {
         assert!(line.ends_with(" 0"), "{line}");
     }
     office.retry("longshore status");
+}
+
+#[test]
+#[ignore = "needs Debian's packages; run `just nightly monitoring`"]
+fn each_of_three_shops_that_fail_in_turn_gives_its_own_page() {
+    let packages = or_skip(std::env::var(PACKAGES_VAR).map_err(|_| format!("{PACKAGES_VAR} is not set")));
+    let Some(mut machine) = packages.and_then(|packages| machine_with_packages(&packages)) else { return };
+    machine.retry("longshore init prod");
+    machine.start("longshore run -c prod/control.toml --bootstrap");
+    for shop in 1..=3 {
+        let node = format!("LONGSHORE_NODE__NAME=worker-{shop} LONGSHORE_NODE__DATA_DIR=$PWD/worker-{shop}");
+        machine.start(&format!("env {node} longshore run -c prod/worker.toml"));
+        machine.retry(&format!("longshore node label worker-{shop} site=shop-{shop}"));
+    }
+    start_script(&machine, "till", "while [ ! -e /run/crash-$LONGSHORE_NODE ]; do sleep 1; done; exit 2", "site");
+    machine.retry(&find_command("topics/alerts.md", "longshore token create"));
+    for (name, text) in
+        [("alertmanager.yml", ALERTMANAGER_CONFIG), ("prometheus.yml", PROMETHEUS_CONFIG), ("pager.py", PAGER_SCRIPT)]
+    {
+        fs::write(machine.dir.path().join(name), text).unwrap();
+    }
+    machine.start("python3 pager.py > pages");
+    machine.start("prometheus-alertmanager --config.file=alertmanager.yml --cluster.listen-address=");
+    machine.start("prometheus --config.file=prometheus.yml");
+
+    for shop in 1..=3 {
+        machine.retry(&format!("touch /run/crash-worker-{shop}"));
+        machine.retry(&format!("grep 'task_crashing of till on worker-{shop} in shop-{shop}' pages"));
+    }
+    let pages = machine.retry("cat pages");
+    assert_eq!(pages.matches("task_crashing").count(), 3, "{pages}");
 }
