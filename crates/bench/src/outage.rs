@@ -14,7 +14,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use longshore_api::topics;
+use longshore_api::{health, topics};
 use longshore_wire::Transport;
 use longshore_wire::topic::EVENTS;
 use serde_json::Value;
@@ -32,7 +32,7 @@ const SETTLE: Duration = Duration::from_secs(15);
 const NODE_EVENTS: usize = 2;
 
 /// The name and unit of each case, in the order of the values that [`measure`] returns.
-const CASES: [(&str, &str); 7] = [
+const CASES: [(&str, &str); 8] = [
     ("CPU usage of the leader beyond that of a follower", "% of a core"),
     ("the same while half of the workers are cut off", "% of a core"),
     ("time until the first message", "s"),
@@ -40,6 +40,7 @@ const CASES: [(&str, &str); 7] = [
     ("workers that these messages name", "workers"),
     ("older events of nodes that have left the history", "events"),
     ("other events that have left the history", "events"),
+    ("slowest scrape of a control node during the outage", "s"),
 ];
 
 /// The time of each message that the receiver has got, and the number of workers that it names.
@@ -56,7 +57,7 @@ pub(crate) async fn outage(count: u32, timing: Timing, build: &Build) -> anyhow:
     Ok(cases.collect())
 }
 
-async fn measure(count: u32, timing: Timing, build: &Build) -> anyhow::Result<[f64; 7]> {
+async fn measure(count: u32, timing: Timing, build: &Build) -> anyhow::Result<[f64; 8]> {
     let scaled = |time| if timing.quick { timing.time } else { time };
     let mut cluster = Cluster::start(build, None, 3, &[Transport::Tcp]).await?;
     let (_staying, leaving) = populate(&mut cluster, count, 2).await?;
@@ -73,12 +74,23 @@ async fn measure(count: u32, timing: Timing, build: &Build) -> anyhow::Result<[f
     drop(leaving);
     sleep(scaled(OUTAGE - IDLE)).await;
     let outage_cpu = leader_cpu(&cluster, scaled(IDLE)).await?;
+    let scrape = slowest_scrape(&cluster).await?.as_secs_f64();
     let [nodes, others] = dropped_events(&cluster).await?;
     let [nodes, others] = [nodes - nodes_before, others - others_before].map(|count| count as f64);
     let messages = messages.lock().unwrap_or_else(PoisonError::into_inner);
     let delay = messages.first().map(|(time, _)| *time - cut_at).unwrap_or_default();
     let named: u64 = messages.iter().map(|(_, workers)| workers).sum();
-    Ok([idle_cpu, outage_cpu, delay.as_secs_f64(), messages.len() as f64, named as f64, nodes, others])
+    Ok([idle_cpu, outage_cpu, delay.as_secs_f64(), messages.len() as f64, named as f64, nodes, others, scrape])
+}
+
+async fn slowest_scrape(cluster: &Cluster) -> anyhow::Result<Duration> {
+    let mut slowest = Duration::ZERO;
+    for index in 0..cluster.control.len() {
+        let start = Instant::now();
+        cluster.api(index)?.call(health::METRICS, []).send().await?.bytes().await?;
+        slowest = slowest.max(start.elapsed());
+    }
+    Ok(slowest)
 }
 
 /// Returns the percentage of a core that the leader uses beyond the mean of the followers. That includes all its loops.

@@ -175,7 +175,7 @@ fn dashboard_load_is_measured_in_a_browser() {
 #[test]
 fn outage_displaces_no_event() {
     let cases = cases(&["outage"]);
-    let dropped = Vec::from_iter(cases[5..].iter().map(|case| case["ours"]["rate"].as_f64()));
+    let dropped = Vec::from_iter(cases[5..7].iter().map(|case| case["ours"]["rate"].as_f64()));
     assert_eq!(dropped, [Some(0.0); 2], "{cases:?}");
 }
 
