@@ -66,6 +66,7 @@ fn bad_commit_is_rolled_out_once_and_is_a_problem_until_it_is_fixed() {
     machine.retry("longshore flow run follow --wait");
 
     // A short outage of the git server is no failure.
-    machine.retry("mv fleet/.git fleet.git");
+    machine.retry("mv fleet/.git moved");
     machine.retry("longshore flow run follow --wait");
+    machine.retry("longshore task logs follow | grep 'repository not exported'");
 }
