@@ -41,6 +41,9 @@ responses! {
         pub control_nodes: BTreeMap<String, u64>,
         /// The number of workers in each state.
         pub workers: BTreeMap<String, u64>,
+        /// The number of workers whose sessions are unencrypted at either end.
+        #[serde(default)]
+        pub unencrypted_workers: usize,
         /// The number of tasks in each state. Blocked tasks count as `blocked` instead of `running`.
         pub tasks: BTreeMap<String, u64>,
         /// How many of the workers in each state have a problem, or a task with one.

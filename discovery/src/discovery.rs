@@ -8,6 +8,7 @@ use longshore_spawn::JoinSet;
 use longshore_wire::ClusterUri;
 use rand::seq::SliceRandom as _;
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use tracing::{debug, info, warn};
@@ -37,6 +38,11 @@ pub enum DiscoveryError {
         /// The queries that were made, one step each.
         steps: Vec<Step>,
     },
+    /// DNS offers only plaintext transports to a node that requires encryption.
+    #[error(
+        "{0}: DNS offers only unencrypted transports, but this node has a setting for TLS or has reached the cluster encrypted; check the name servers, or name the transport in cluster.discovery"
+    )]
+    OnlyPlaintext(ClusterUri),
     /// The list of URIs is empty.
     #[error("no cluster URI is configured; set cluster.discovery")]
     NoUris,
@@ -51,6 +57,8 @@ pub struct Discovery {
     resolver: Arc<dyn Resolve>,
     /// Whether a name that DNS cannot resolve is left for the outbound proxy to resolve.
     proxy_resolves: bool,
+    /// See [`Discovery::require_encryption`].
+    requires_encryption: Arc<AtomicBool>,
     cache: Arc<Mutex<HashMap<ClusterUri, CacheEntry>>>,
 }
 
@@ -66,12 +74,18 @@ impl Discovery {
     /// Creates a `Discovery` that queries the name servers in `options`.
     pub fn new(options: ResolverOptions) -> Self {
         let proxy_resolves = options.proxy_resolves;
-        Self { proxy_resolves, ..Self::with_resolver(Arc::new(NameServers(options))) }
+        let requires_encryption = Arc::new(options.requires_encryption.into());
+        Self { proxy_resolves, requires_encryption, ..Self::with_resolver(Arc::new(NameServers(options))) }
     }
 
     /// Creates a `Discovery` that queries a custom resolver.
     pub fn with_resolver(resolver: Arc<dyn Resolve>) -> Self {
-        Self { resolver, proxy_resolves: false, cache: Arc::default() }
+        Self { resolver, proxy_resolves: false, requires_encryption: Arc::default(), cache: Arc::default() }
+    }
+
+    /// From now on, resolves a URI to a plaintext transport only if the URI itself names one. This applies to all clones.
+    pub fn require_encryption(&self) {
+        self.requires_encryption.store(true, Ordering::Relaxed);
     }
 
     /// Resolves `uri` with fresh DNS queries. While DNS is not responding, returns the last good resolution, marked
@@ -90,9 +104,23 @@ impl Discovery {
                     debug!(%uri, %error, "DNS resolution failed; deferring to the outbound proxy");
                     Ok(Resolution::deferred_to_proxy(uri, error.to_string()))
                 }
-                result => result,
+                result => self.without_downgrade(uri, result?),
             }
         })
+    }
+
+    /// Removes the plaintext endpoints that DNS has chosen, if encryption is required. DNS is not authenticated.
+    fn without_downgrade(&self, uri: &ClusterUri, found: Resolution) -> Result<Resolution, DiscoveryError> {
+        let requires_encryption = self.requires_encryption.load(Ordering::Relaxed) || uri.tls_verify.is_some();
+        if uri.transport.is_some() || !requires_encryption {
+            return Ok(found);
+        }
+        let all = found.endpoints.into_iter().zip(found.trails);
+        let (endpoints, trails): (Vec<_>, _) = all.filter(|(endpoint, _)| endpoint.transport.is_encrypted()).unzip();
+        if endpoints.is_empty() {
+            return Err(DiscoveryError::OnlyPlaintext(uri.clone()));
+        }
+        Ok(Resolution { endpoints, trails, ..found })
     }
 
     /// Resolves `uri` through DNS or the cache, without deferring to the outbound proxy.

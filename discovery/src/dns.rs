@@ -49,11 +49,13 @@ pub struct ResolverOptions {
     pub timeout: Duration,
     /// Whether an unresolvable name yields an unresolved endpoint instead of an error, because a proxy will resolve it.
     pub proxy_resolves: bool,
+    /// Whether NAPTR records for plaintext transports are ignored from the start.
+    pub requires_encryption: bool,
 }
 
 impl Default for ResolverOptions {
     fn default() -> Self {
-        Self { nameservers: Vec::new(), timeout: DEFAULT_TIMEOUT, proxy_resolves: false }
+        Self { nameservers: Vec::new(), timeout: DEFAULT_TIMEOUT, proxy_resolves: false, requires_encryption: false }
     }
 }
 

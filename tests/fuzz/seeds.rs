@@ -21,6 +21,7 @@ fn hello(credential: &str) -> Message {
         nonce: [7; 32],
         release: "1.2.3".to_owned(),
         ticket: None,
+        is_plaintext: false,
     })
 }
 

@@ -48,6 +48,7 @@ pub(crate) fn hello() -> Hello {
         nonce: [5; 32],
         release: String::new(),
         ticket: None,
+        is_plaintext: false,
     }
 }
 

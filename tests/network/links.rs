@@ -1,5 +1,6 @@
 //! Discovering and reaching the cluster through DNS, proxies and unreliable networks.
 
+mod busy_line;
 mod dialback;
 mod discovery;
 mod forward_proxies;

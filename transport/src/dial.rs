@@ -7,7 +7,7 @@
 //! QUIC to the endpoint ─────────────────────────────────▶ Link
 //! ```
 //!
-//! This module does not resolve node names and does not retry. One timeout covers all layers of a route.
+//! This module does not resolve node names and does not retry. Each layer has its own timeout.
 
 mod error;
 
@@ -26,9 +26,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::watch;
 
-/// Default timeout for establishing all layers of a link.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Default timeout for one round trip. A line that a transfer has filled may need 5 s for it.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How long a preferred direct connection may take before the proxy is tried in parallel. It covers TCP, TLS and the
 /// WebSocket between continents.
@@ -37,7 +38,7 @@ const DIRECT_HEAD_START: Duration = Duration::from_secs(1);
 /// Settings for outbound connections.
 #[derive(Debug, Clone)]
 pub struct DialOptions {
-    /// Timeout for TCP, the proxy, TLS and the WebSocket combined.
+    /// Timeout for each round trip of TCP, the proxy, TLS and the WebSocket.
     pub connect_timeout: Duration,
     /// How server certificates are verified.
     pub tls: ClientTls,
@@ -131,16 +132,25 @@ fn is_direct_decisive(direct: &DialError, proxied: &DialError) -> bool {
     }
 }
 
-/// Dials an endpoint within the connect timeout, through `proxy` if it applies.
+/// Dials an endpoint, through `proxy` if it applies.
 async fn dial_route(endpoint: &Endpoint, options: &DialOptions, proxy: Option<&Proxy>) -> Result<Link, DialError> {
-    let mut dial = Dial { endpoint, tls: &options.tls, source: options.source, stage: "" };
-    // Boxed, because the future holds the state of every layer. Copies of it in the callers' frames can overflow the
-    // stack of a debug build.
-    match tokio::time::timeout(options.connect_timeout, Box::pin(dial.open(proxy))).await {
-        Ok(result) => result,
-        Err(_) => {
-            Err(DialError::Timeout { endpoint: endpoint.clone(), stage: dial.stage, after: options.connect_timeout })
+    let (stage, mut stages) = watch::channel(("", 1));
+    let dial = Dial { endpoint, tls: &options.tls, source: options.source, stage };
+    let stalled = async {
+        loop {
+            let (stage, round_trips) = *stages.borrow_and_update();
+            let after = options.connect_timeout * round_trips;
+            if tokio::time::timeout(after, stages.changed()).await.is_err() {
+                return DialError::Timeout { endpoint: endpoint.clone(), stage, after };
+            }
         }
+    };
+    tokio::select! {
+        biased;
+        // Boxed, because the future holds the state of every layer. Copies of it in the callers' frames can overflow
+        // the stack of a debug build.
+        result = Box::pin(dial.open(proxy)) => result,
+        error = stalled => Err(error),
     }
 }
 
@@ -164,13 +174,13 @@ struct Dial<'a> {
     endpoint: &'a Endpoint,
     tls: &'a ClientTls,
     source: Option<IpAddr>,
-    /// The current stage, which is named in a timeout error.
-    stage: &'static str,
+    /// The current stage, which is named in a timeout error, and the round trips that it may take.
+    stage: watch::Sender<(&'static str, u32)>,
 }
 
 impl Dial<'_> {
     /// Establishes all layers of the link, through `proxy` if it applies to the endpoint.
-    async fn open(&mut self, proxy: Option<&Proxy>) -> Result<Link, DialError> {
+    async fn open(&self, proxy: Option<&Proxy>) -> Result<Link, DialError> {
         let is_quic = self.endpoint.transport == Transport::Quic;
         match proxy.filter(|proxy| proxy.applies_to(self.endpoint)) {
             Some(proxy) if is_quic => {
@@ -181,16 +191,16 @@ impl Dial<'_> {
             None if is_quic => self.dial_quic().await,
             None => {
                 let address = self.endpoint.address;
-                self.start_stage("TCP");
+                self.start_stage("TCP", 1);
                 let tcp = connect(address, self.source).await.map_err(|source| self.connect_error(source))?;
                 self.upgrade(Box::new(tcp), address).await
             }
         }
     }
 
-    /// Records that the dial has entered `stage`, for the timeout error and the trace.
-    fn start_stage(&mut self, stage: &'static str) {
-        self.stage = stage;
+    /// Records that the dial has entered `stage`, for the timeout and the trace.
+    fn start_stage(&self, stage: &'static str, round_trips: u32) {
+        self.stage.send_replace((stage, round_trips));
         trace::start_stage(stage);
     }
 
@@ -198,8 +208,8 @@ impl Dial<'_> {
         DialError::Connect { endpoint: self.endpoint.clone(), source }
     }
 
-    async fn dial_quic(&mut self) -> Result<Link, DialError> {
-        self.start_stage("QUIC; a firewall may drop UDP");
+    async fn dial_quic(&self) -> Result<Link, DialError> {
+        self.start_stage("QUIC; a firewall may drop UDP", 2);
         let connector = self.connector().map_err(|source| self.tls_settings_error(source))?;
         quic::dial(self.endpoint.address, connector).await.map_err(|error| match error {
             quic::QuicError::Connect(source) => self.connect_error(source),
@@ -217,33 +227,33 @@ impl Dial<'_> {
     }
 
     /// Connects through a proxy. The link's remote address is that of the proxy.
-    async fn dial_via_proxy(&mut self, proxy: &Proxy) -> Result<Link, DialError> {
+    async fn dial_via_proxy(&self, proxy: &Proxy) -> Result<Link, DialError> {
         let endpoint = self.endpoint;
         let proxy_error = |source| DialError::Proxy {
             endpoint: endpoint.clone(),
             proxy: proxy.to_string(),
             source: Box::new(source),
         };
-        self.start_stage("TCP to the proxy");
+        self.start_stage("TCP to the proxy", 1);
         let (tcp, remote) = connect_to_proxy(proxy).await.map_err(proxy_error)?;
         let mut io: Box<dyn Io> = Box::new(tcp);
         if proxy.uses_tls() {
-            self.start_stage("TLS with the proxy");
+            self.start_stage("TLS with the proxy", 2);
             io = proxy.connect_tls(self.tls, io).await.map_err(proxy_error)?;
         }
-        self.start_stage("the proxy's answer");
+        self.start_stage("the proxy's answer", 3);
         trace::set_detail(|| proxy.to_string());
         let tunnel = proxy.open_tunnel(endpoint, io).await.map_err(proxy_error)?;
         self.upgrade(tunnel, remote).await
     }
 
     /// Layers TLS and a WebSocket, as the transport requires, on a stream that is connected to the endpoint.
-    async fn upgrade(&mut self, mut io: Box<dyn Io>, remote: SocketAddr) -> Result<Link, DialError> {
+    async fn upgrade(&self, mut io: Box<dyn Io>, remote: SocketAddr) -> Result<Link, DialError> {
         let endpoint = self.endpoint;
         let carrier = Carrier::from(endpoint.transport);
         let mut info = LinkInfo { carrier, remote: Some(remote), exporter: None, cert_verified: false };
         if endpoint.transport.is_encrypted() {
-            self.start_stage("TLS");
+            self.start_stage("TLS", 2);
             let connector = self.connector().map_err(|source| self.tls_settings_error(source))?;
             let tls =
                 connector.connect(io).await.map_err(|source| DialError::Tls { endpoint: endpoint.clone(), source })?;
@@ -253,7 +263,7 @@ impl Dial<'_> {
             io = Box::new(tls.stream);
         }
         if endpoint.transport.is_websocket() {
-            self.start_stage("WebSocket");
+            self.start_stage("WebSocket", 1);
             io = ws::connect(endpoint, io).await.map_err(|error| match error {
                 ws::WsError::Status(status) => DialError::Status { endpoint: endpoint.clone(), status },
                 ws::WsError::Other(message) => DialError::WebSocket { endpoint: endpoint.clone(), message },

@@ -13,7 +13,7 @@
 //! | a worker's secret used by a control node | the credential's role, checked after the proof |
 //! | guessing secrets | rejections are delayed, and limited per credential and address, also in tunnels |
 //! | exhausting a listening worker's CPU | key derivation for inbound servers uses at most a tenth of a CPU |
-//! | holding connections open | a timeout for the whole handshake, short messages, a per-address connection limit |
+//! | holding connections open | a timeout for each whole message, short messages, a per-address connection limit |
 //! | bytes hidden after a message | a message must fill its declared length |
 //!
 //! A client without a secret can learn which credentials exist (their names are not secret). If it knows the cluster
@@ -36,10 +36,7 @@ use longshore_wire::handshake::{Binding, Hello, Membership};
 use longshore_wire::{ClusterId, NodeId, Role};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
 
-/// Timeout for the whole handshake, on either side. A client that dialed excludes its own key derivation from it.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Text from a peer is truncated to this many characters before it is displayed or logged.
 const MAX_PEER_TEXT_CHARS: usize = 300;
 
@@ -112,7 +109,7 @@ pub struct Peer {
     pub cluster_id: Option<ClusterId>,
     /// The release version of the peer's binary. Informational only.
     pub release: String,
-    /// The transport that the link uses.
+    /// The transport that the link uses. On the server, it is an encrypted one only if both ends encrypt.
     pub carrier: Carrier,
     /// The remote address of the link, if it has a socket.
     pub remote: Option<SocketAddr>,

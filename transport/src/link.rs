@@ -3,7 +3,12 @@
 use crate::admission::AdmissionPermit;
 use std::fmt;
 use std::net::SocketAddr;
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
+
+/// How long a peer that is not authenticated yet may take for one step, such as TLS or a message of the handshake. A
+/// line that a transfer has filled may need 5 s for a round trip.
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// An ordered, reliable, bidirectional byte stream. Do not rely on half-close: on some carriers (WebSocket), the peer
 /// cannot send after `poll_shutdown` either.
@@ -33,6 +38,20 @@ pub enum Carrier {
 }
 
 impl Carrier {
+    /// Whether others on the network can read the link.
+    pub const fn is_plaintext(self) -> bool {
+        matches!(self, Self::Tcp | Self::Ws)
+    }
+
+    /// Returns the carrier without its encryption if the other end has none, as behind a box that adds TLS.
+    pub(crate) const fn weakest(self, is_other_end_plaintext: bool) -> Self {
+        match self {
+            Self::Tls | Self::Quic if is_other_end_plaintext => Self::Tcp,
+            Self::Wss if is_other_end_plaintext => Self::Ws,
+            _ => self,
+        }
+    }
+
     /// Returns the name used in logs and listings.
     pub const fn name(self) -> &'static str {
         match self {

@@ -11,7 +11,7 @@ mod rejection;
 
 use crate::admission::{Admission, AdmissionPermit};
 use crate::descriptors;
-use crate::link::{Carrier, Io, Link, LinkInfo};
+use crate::link::{Carrier, Io, Link, LinkInfo, STEP_TIMEOUT};
 use crate::log_limit::LogLimit;
 use crate::quic;
 use crate::tls::ServerTls;
@@ -26,10 +26,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
-/// Timeout from accepting a connection until TLS and the WebSocket are established, including the wait for admission.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, which gives the process time to free file descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Length of the kernel's accept queue, capped by `net.core.somaxconn`. It is large because a whole fleet may connect
@@ -153,6 +151,7 @@ struct Upgrader {
     tls: Option<ServerTls>,
     /// The URL path of the WebSocket, or `None` if the transport uses no WebSocket.
     path: Option<String>,
+    /// The timeout for each layer.
     timeout: Duration,
 }
 
@@ -184,7 +183,7 @@ impl Listener {
                 carrier: Carrier::from(transport),
                 tls: if transport.is_encrypted() { tls } else { None },
                 path: transport.is_websocket().then_some(path),
-                timeout: UPGRADE_TIMEOUT,
+                timeout: STEP_TIMEOUT,
             };
             Ok(Self {
                 socket,
@@ -283,17 +282,15 @@ pub struct PendingConnection {
 }
 
 impl PendingConnection {
-    /// Waits for admission, then establishes TLS and the WebSocket if the listener uses them. Completes within 5 s of
-    /// the accept.
+    /// Waits for admission, then establishes TLS and the WebSocket if the listener uses them.
     ///
     /// # Errors
     /// Fails if a handshake fails or times out, the client disconnects, or the connection is not admitted in time.
     pub fn upgrade(mut self) -> BoxFuture<'static, Result<Link, UpgradeError>> {
         Box::pin(async move {
             let remote = self.remote;
-            let timeout = self.upgrader.timeout;
             // Later admission would leave too little time for the handshakes, so ask the client to retry instead.
-            let admission_timeout = timeout * 4 / 5;
+            let admission_timeout = self.upgrader.timeout / 2;
             if timeout_at(self.accepted_at + admission_timeout, self.permit.wait_until_active()).await.is_err() {
                 self.upgrader.reject(self.connection);
                 return Err(UpgradeError::Busy { remote, after: admission_timeout });
@@ -302,12 +299,9 @@ impl PendingConnection {
             if self.connection.is_closed() {
                 return Err(UpgradeError::ClientClosed { remote });
             }
-            let Self { connection, mut permit, upgrader, accepted_at, .. } = self;
-            let mut stage = "TLS";
+            let Self { connection, mut permit, upgrader, .. } = self;
             // Boxed to keep the future of a waiting connection small.
-            let opening = Box::pin(upgrader.open(connection, remote, &mut stage));
-            let result = timeout_at(accepted_at + timeout, permit.open(opening)).await;
-            let mut link = result.map_err(|_| UpgradeError::Timeout { remote, stage, after: timeout })??;
+            let mut link = permit.open(Box::pin(upgrader.open(connection, remote))).await?;
             link.admission = Some(permit);
             Ok(link)
         })
@@ -315,18 +309,15 @@ impl PendingConnection {
 }
 
 impl Upgrader {
-    /// Establishes TLS and the WebSocket, or QUIC. Updates `stage` for the caller's timeout error.
-    async fn open(
-        &self,
-        connection: RawConnection,
-        remote: SocketAddr,
-        stage: &mut &'static str,
-    ) -> Result<Link, UpgradeError> {
+    /// Establishes TLS and the WebSocket, or QUIC.
+    async fn open(&self, connection: RawConnection, remote: SocketAddr) -> Result<Link, UpgradeError> {
+        let timed_out = |stage| UpgradeError::Timeout { remote, stage, after: self.timeout };
         let tcp = match connection {
             RawConnection::Tcp(tcp) => tcp,
             RawConnection::Quic(incoming) => {
-                *stage = "QUIC";
-                return incoming.open(stage).await.map_err(|source| UpgradeError::Quic { remote, source });
+                let mut stage = "QUIC";
+                let opened = timeout(self.timeout, incoming.open(&mut stage)).await;
+                return opened.map_err(|_| timed_out(stage))?.map_err(|source| UpgradeError::Quic { remote, source });
             }
         };
         // An error here also makes the first read fail, so it can be ignored.
@@ -334,14 +325,15 @@ impl Upgrader {
         let mut info = LinkInfo { carrier: self.carrier, remote: Some(remote), exporter: None, cert_verified: false };
         let mut io: Box<dyn Io> = Box::new(tcp);
         if let Some(tls) = &self.tls {
-            let (stream, exporter) = tls.accept(io).await.map_err(|source| UpgradeError::Tls { remote, source })?;
+            let accepted = timeout(self.timeout, tls.accept(io)).await.map_err(|_| timed_out("TLS"))?;
+            let (stream, exporter) = accepted.map_err(|source| UpgradeError::Tls { remote, source })?;
             info.exporter = Some(exporter);
             io = stream;
         }
         if let Some(path) = &self.path {
-            *stage = "the WebSocket handshake";
             let failed = |error: ws::WsError| UpgradeError::WebSocket { remote, message: error.to_string() };
-            io = ws::accept(path, io).await.map_err(failed)?;
+            let accepted = timeout(self.timeout, ws::accept(path, io)).await;
+            io = accepted.map_err(|_| timed_out("the WebSocket handshake"))?.map_err(failed)?;
         }
         Ok(Link::boxed(io, info))
     }

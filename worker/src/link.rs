@@ -14,6 +14,7 @@ mod certificates;
 mod connect;
 mod connection;
 mod dispatch;
+mod endpoints;
 mod error;
 mod heartbeat;
 mod known_controls;

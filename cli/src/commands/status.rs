@@ -55,6 +55,10 @@ fn print(status: &Status) -> anyhow::Result<()> {
     }
     output::line(&format!("workers        {}", format_states(&status.workers)))?;
     output::line(&format!("tasks          {}", format_states(&status.tasks)))?;
+    if status.unencrypted_workers > 0 {
+        let workers = output::format_count(status.unencrypted_workers, "worker");
+        output::line(&format!("unencrypted    {workers}, with the transport tcp or ws in `longshore node list`"))?;
+    }
     if status.problems.is_empty() {
         return output::line("\nNothing needs attention.");
     }

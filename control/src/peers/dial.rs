@@ -156,6 +156,7 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
             Err(error) => drop(failures.insert(error.to_string())),
         }
     }
+    prefer_encrypted(&mut endpoints, &peers.0.options.uris);
     // That node dials this one too. After a power cut, it must not wait among the workers, which need the quorum.
     for admission in &peers.0.options.admissions {
         for endpoint in &endpoints {
@@ -186,16 +187,26 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
     Err(failures.into_iter().collect::<Vec<_>>().join("; "))
 }
 
+/// Removes the plaintext endpoints if there is an encrypted one, unless this node's own URIs name a plaintext transport.
+/// A node advertises a plaintext listener for a load balancer, and a race of dials would sometimes end there.
+fn prefer_encrypted(endpoints: &mut Vec<Endpoint>, own_uris: &[ClusterUri]) {
+    let names_plaintext = own_uris.iter().any(|uri| uri.transport.is_some_and(|transport| !transport.is_encrypted()));
+    if !names_plaintext && endpoints.iter().any(|endpoint| endpoint.transport.is_encrypted()) {
+        endpoints.retain(|endpoint| endpoint.transport.is_encrypted());
+    }
+}
+
 /// Dials every endpoint that discovery finds. Once a node is connected, waits [`DISCOVERY_LINGER`] for the others,
 /// whose dials then continue in the background. Returns a human-readable summary of the result.
 pub(super) async fn discover(peers: &Peers) -> String {
     if let Err(reason) = peers.0.check_dial_allowed().await {
         return reason;
     }
-    let endpoints = match peers.0.options.discovery.resolve_all(&peers.0.options.uris).await {
+    let mut endpoints = match peers.0.options.discovery.resolve_all(&peers.0.options.uris).await {
         Ok(resolution) => resolution.endpoints,
         Err(error) => return error.to_string(),
     };
+    prefer_encrypted(&mut endpoints, &peers.0.options.uris);
     let mut found = BTreeSet::new();
     let mut failures = BTreeSet::new();
     let (report, mut reports) = mpsc::channel(MAX_ENDPOINTS);
@@ -237,7 +248,12 @@ async fn dial_endpoint(guard: DialGuard, report: mpsc::Sender<Result<NodeId, Str
     let outcome = loop {
         let Some(dialed) = routes.next().await else { break Err(failures.join("; ")) };
         match authenticate(peers, dialed, None).await {
-            Ok(node) => break Ok(node),
+            Ok(node) => {
+                if endpoint.transport.is_encrypted() {
+                    peers.0.options.discovery.require_encryption();
+                }
+                break Ok(node);
+            }
             Err(failure) => failures.push(failure.to_string()),
         }
     };
@@ -301,4 +317,28 @@ async fn authenticate(peers: &Peers, dialed: DialAttempt, expected: Option<NodeI
         }
     }
     Ok(node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plaintext_is_dialed_only_if_it_is_configured_or_all_that_a_node_has() {
+        let dialed = |advertised: &[&str], own_uri: &str| {
+            let endpoint = |transport: &&str| Endpoint {
+                transport: transport.parse().unwrap(),
+                address: "127.0.0.1:1".parse().unwrap(),
+                host: "c1".into(),
+                path: "/".into(),
+                tls_verify: None,
+            };
+            let mut endpoints = advertised.iter().map(endpoint).collect();
+            prefer_encrypted(&mut endpoints, &[own_uri.parse().unwrap()]);
+            Vec::from_iter(endpoints.iter().map(|endpoint| endpoint.transport.to_string()))
+        };
+        assert_eq!(dialed(&["ws", "tls"], "longshore://c1"), ["tls"]);
+        assert_eq!(dialed(&["ws", "tls"], "longshore://c1;transport=tcp"), ["ws", "tls"]);
+        assert_eq!(dialed(&["tcp"], "longshore://c1"), ["tcp"]);
+    }
 }

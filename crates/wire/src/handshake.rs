@@ -65,6 +65,9 @@ pub struct Hello {
     /// The [admission ticket](crate::class::TICKET), with which a restored cluster recognizes the client's secret.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_bytes")]
     pub ticket: Option<Vec<u8>>,
+    /// Whether the client's end of the connection is unencrypted. Clients before 0.9.0 do not say.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_plaintext: bool,
 }
 
 /// The channel binding: the data that the proofs cover in addition to the messages.

@@ -255,6 +255,23 @@ async fn dns_failure_uses_the_cached_resolution_instead_of_a_fallback() {
 }
 
 #[tokio::test]
+async fn only_the_uri_leads_to_plaintext_once_encryption_is_required() {
+    let plain = r#"NAPTR 1 1 "a" "LS+D2T" "" a.test."#;
+    let zone = Zone::new(&format!("p {plain}\nc {plain}\nc NAPTR 2 1 \"a\" \"LSS+D2T\" \"\" a.test.\na A 10.0.0.1"));
+    let discovery = Discovery::with_resolver(zone);
+    let transports = async |uri: &str| {
+        let found = discovery.resolve(&uri.parse().unwrap()).await?;
+        Ok(Vec::from_iter(found.endpoints.iter().map(|endpoint| endpoint.transport.to_string())).join(" "))
+    };
+    assert_eq!(transports("longshore://c.test").await.unwrap(), "tcp tls");
+    assert_eq!(transports("longshore://c.test;tls_verify=pin").await.unwrap(), "tls");
+    discovery.clone().require_encryption();
+    assert_eq!(transports("longshore://c.test").await.unwrap(), "tls");
+    assert!(matches!(transports("longshore://p.test").await, Err(DiscoveryError::OnlyPlaintext(_))));
+    assert_eq!(transports("longshore://a.test;transport=tcp").await.unwrap(), "tcp");
+}
+
+#[tokio::test]
 async fn partial_resolution_is_used_and_marked_stale() {
     let zone = Zone::new("_longshore._tls.c SRV 0 0 1 dead\n_longshore._tls.c SRV 0 0 1 live\nlive A 127.0.0.1");
     zone.fail(RecordType::A, "dead.test");
@@ -286,7 +303,12 @@ async fn multiple_uris_are_shuffled_and_fail_only_if_all_fail() {
 #[tokio::test]
 async fn unresolvable_name_is_deferred_to_the_proxy() {
     let nameservers = vec!["127.0.0.1:9".parse().unwrap()];
-    let options = ResolverOptions { nameservers, timeout: Duration::from_millis(300), proxy_resolves: true };
+    let options = ResolverOptions {
+        nameservers,
+        timeout: Duration::from_millis(300),
+        proxy_resolves: true,
+        ..ResolverOptions::default()
+    };
     let uri = "longshore://inside.example:443;transport=wss;path=/x".parse().unwrap();
     let found = Discovery::new(options).resolve_all(&[uri]).await.unwrap();
     assert!(found.endpoints[0].is_unresolved());

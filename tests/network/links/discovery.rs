@@ -3,7 +3,7 @@
 use crate::harness::cluster::{Cluster, Reachability, WSS_PORT};
 use crate::harness::dns::Dns;
 use crate::harness::process::{BINARY, Cli, Process, stderr, wait_for};
-use crate::harness::single::SingleNode;
+use crate::harness::single::{SingleNode, TCP_PORT};
 use serde_json::Value;
 use std::net::{IpAddr, TcpListener};
 use std::process::Command;
@@ -88,6 +88,34 @@ fn a_worker_survives_dns_failures_and_changes() {
     drop(dns);
     let _dns = Dns::serve(dns_ip, &format!("@ IN A {live}\n"));
     wait_worker_ready(&single);
+}
+
+#[test]
+fn dns_can_turn_encryption_on_but_not_off() {
+    let single = SingleNode::start();
+    let (live, dns_ip) = (single.subnet.host(1), single.subnet.host(DNS_HOST));
+    let serve = |service: &str, port: u16| {
+        let naptr = format!("@ IN NAPTR 1 1 \"s\" \"{service}\" \"\" _any.cluster.test.");
+        Dns::serve(dns_ip, &format!("{naptr}\n_any IN SRV 1 1 {port} live.cluster.test.\nlive IN A {live}\n"))
+    };
+    let wait_unencrypted = |count: u64| {
+        wait_for("the count of unencrypted workers", || {
+            let status = single.cli().get("/v1/problems")?;
+            let is_counted = status["workers"]["ready"] == 1 && status["unencrypted_workers"] == count;
+            if is_counted { Ok(()) } else { Err(status.to_string()) }
+        });
+    };
+    let mut worker = worker(&single, dns_ip, "longshore://cluster.test");
+    for (service, port, unencrypted) in [("LS+D2T", TCP_PORT, 1), ("LSS+D2W", WSS_PORT, 0)] {
+        let _dns = serve(service, port);
+        worker.start(&[]);
+        wait_unencrypted(unencrypted);
+        crate::harness::workers::wait_responsive(&single, "worker-1");
+        worker.terminate();
+    }
+    let _dns = serve("LS+D2T", TCP_PORT);
+    worker.start(&[]);
+    worker.wait_log(&["DNS offers only unencrypted transports"]);
 }
 
 #[test]

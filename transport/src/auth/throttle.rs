@@ -19,7 +19,7 @@ const MAX_PENDING_UNKNOWN_NODES: usize = 16;
 /// Maximum pending rejections per credential and address for one registered node.
 const MAX_PENDING_PER_KNOWN_NODE: usize = 1;
 /// Delay before a rejection, indexed by the number of rejections already pending. The longest delay is shorter than
-/// the client's handshake timeout of 5 s.
+/// the client's timeout for a message of the handshake.
 const REJECTION_DELAYS: [Duration; 4] =
     [Duration::from_millis(500), Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(3)];
 

@@ -30,6 +30,7 @@ fn hello() -> Vec<u8> {
         nonce: ascending_bytes(0x20),
         release: "0.1.0".to_owned(),
         ticket: None,
+        is_plaintext: false,
     }))
 }
 

@@ -38,7 +38,7 @@ pub enum DialError {
         endpoint: Endpoint,
         /// The stage that was in progress.
         stage: &'static str,
-        /// The connect timeout.
+        /// The stage's timeout.
         after: Duration,
     },
     #[error("TLS handshake with {endpoint} failed: {source}")]

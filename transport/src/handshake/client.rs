@@ -1,9 +1,9 @@
 //! The client side of the handshake. The client sends its proof first, then verifies the server's.
 
 use super::exchange::Exchange;
-use super::{AuthenticatedLink, HANDSHAKE_TIMEOUT, HandshakeError, Identity, Peer, bound_exporter, sanitize};
+use super::{AuthenticatedLink, HandshakeError, Identity, Peer, bound_exporter, sanitize};
 use crate::auth::{DerivedKeys, Direction, Keyring, Transcript};
-use crate::link::{Link, LinkInfo};
+use crate::link::{Link, LinkInfo, STEP_TIMEOUT};
 use futures_util::future::BoxFuture;
 use longshore_wire::credential::{MAX_ITERATIONS, MIN_ITERATIONS};
 use longshore_wire::handshake::{Binding, Challenge, Hello, Membership, Message, Proof, VERSION};
@@ -11,15 +11,14 @@ use longshore_wire::{NodeId, Role};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 /// Allowed salt lengths, in bytes.
 const SALT_LEN_RANGE: RangeInclusive<usize> = 8..=64;
 /// If key derivation takes at least this long, it is the likely reason for a connection that the server closed.
 const SLOW_DERIVATION_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Runs the client side of the handshake, which authenticates this node and the control node to each other. Takes at
-/// most 5 s, plus the time of the first key derivation if this node dialed.
+/// Runs the client side of the handshake, which authenticates this node and the control node to each other.
 ///
 /// # Errors
 /// Fails, and closes the link, if the peer rejects this node, is not a control node of this cluster, or times out.
@@ -30,28 +29,22 @@ pub fn client_handshake<'a>(
 ) -> BoxFuture<'a, Result<AuthenticatedLink, HandshakeError>> {
     Box::pin(async move {
         let mut exchange = Exchange::new(link);
-        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-        let greeting = timeout_at(deadline, async {
-            keyring.refresh().await;
-            exchange_greeting(&mut exchange, identity, keyring.credential()).await
-        });
-        let greeting = greeting.await.map_err(|_| exchange.timeout_error())??;
+        timeout(STEP_TIMEOUT, keyring.refresh()).await.map_err(|_| exchange.timeout_error())?;
+        let greeting = exchange_greeting(&mut exchange, identity, keyring.credential()).await?;
 
         exchange.waiting_for = "this node's own key derivation";
         let Challenge { salt, iterations, .. } = &greeting.challenge;
         let started = Instant::now();
-        // Only inbound links have an admission permit. An unauthenticated peer must not hold it beyond the deadline.
+        // Only inbound links have an admission permit. An unauthenticated peer must not hold it for long.
         let (derived, derivation_time) = if exchange.link.admission.is_some() {
-            let derivation = timeout_at(deadline, keyring.derive(salt, *iterations, Direction::Inbound));
+            let derivation = timeout(STEP_TIMEOUT, keyring.derive(salt, *iterations, Direction::Inbound));
             (derivation.await.map_err(|_| exchange.timeout_error())?, Duration::ZERO)
         } else {
             (keyring.derive(salt, *iterations, Direction::Outbound).await, started.elapsed())
         };
         let derived = derived.ok_or(HandshakeError::ShuttingDown)?;
 
-        let result =
-            timeout_at(deadline + derivation_time, exchange_proofs(&mut exchange, &greeting, &derived, keyring)).await;
-        match result.map_err(|_| exchange.timeout_error())? {
+        match exchange_proofs(&mut exchange, &greeting, &derived, keyring).await {
             Ok(peer) => Ok(AuthenticatedLink { peer, link: exchange.finish(), is_client: true }),
             Err(HandshakeError::Closed { .. } | HandshakeError::Io { .. })
                 if derivation_time >= SLOW_DERIVATION_THRESHOLD =>
@@ -63,7 +56,7 @@ pub fn client_handshake<'a>(
     })
 }
 
-/// Queries whether the control node at the other end belongs to a cluster. Takes one round trip and at most 5 s. The
+/// Queries whether the control node at the other end belongs to a cluster. Takes one round trip. The
 /// response is not authenticated: an attacker who could forge it could just as well refuse the connection.
 ///
 /// # Errors
@@ -73,11 +66,8 @@ pub async fn query_membership(
     identity: &Identity,
     credential: &str,
 ) -> Result<(NodeId, Membership), HandshakeError> {
-    let mut exchange = Exchange::new(link);
-    match timeout(HANDSHAKE_TIMEOUT, exchange_greeting(&mut exchange, identity, credential)).await {
-        Ok(greeting) => greeting.map(|greeting| (greeting.challenge.node, greeting.challenge.membership)),
-        Err(_) => Err(exchange.timeout_error()),
-    }
+    let greeting = exchange_greeting(&mut Exchange::new(link), identity, credential).await?;
+    Ok((greeting.challenge.node, greeting.challenge.membership))
 }
 
 /// The first two messages of the handshake, with their encoded bodies for the transcript.
@@ -153,6 +143,7 @@ fn build_hello(identity: &Identity, credential: &str, info: &LinkInfo) -> Hello 
         nonce: rand::random(),
         release: identity.release.clone(),
         ticket: identity.ticket.clone(),
+        is_plaintext: info.carrier.is_plaintext(),
     }
 }
 

@@ -2,13 +2,14 @@
 //!
 //! Reads are unbuffered, because the bytes after the last handshake message belong to the session.
 
-use super::{HANDSHAKE_TIMEOUT, HandshakeError, sanitize};
+use super::{HandshakeError, sanitize};
 use crate::auth::ProofPermit;
-use crate::link::Link;
+use crate::link::{Link, STEP_TIMEOUT};
 use longshore_wire::handshake::{MAX_MESSAGE_BYTES, Message};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// A link on which a handshake is in progress.
 pub(super) struct Exchange {
@@ -41,24 +42,23 @@ impl Exchange {
             self.link.io.write_all(&[&length.to_be_bytes(), body.as_slice()].concat()).await?;
             self.link.io.flush().await
         };
-        match write.await {
-            Ok(()) => Ok(body),
-            Err(error) => Err(self.io_error(error)),
-        }
+        let written = timeout(STEP_TIMEOUT, write).await.map_err(|_| self.timeout_error())?;
+        written.map(|()| body).map_err(|error| self.io_error(error))
     }
 
     /// Receives a message and returns it with its encoded body for the transcript. A rejection is returned as an error.
     pub(super) async fn receive(&mut self, expected: &'static str) -> Result<(Message, Vec<u8>), HandshakeError> {
         self.waiting_for = expected;
+        let deadline = Instant::now() + STEP_TIMEOUT;
         let mut length = [0; 4];
-        self.read(&mut length).await?;
+        self.read(&mut length, deadline).await?;
         // Check the length before allocating.
         let length = u32::from_be_bytes(length) as usize;
         if length > MAX_MESSAGE_BYTES {
             return Err(HandshakeError::TooLong { length });
         }
         let mut body = vec![0; length];
-        self.read(&mut body).await?;
+        self.read(&mut body, deadline).await?;
         match longshore_wire::decode_exact(&body)? {
             Message::Reject(reject) => {
                 let retry_after = reject.retry_after_ms.map(Duration::from_millis);
@@ -72,8 +72,9 @@ impl Exchange {
         }
     }
 
-    async fn read(&mut self, buffer: &mut [u8]) -> Result<(), HandshakeError> {
-        self.link.io.read_exact(buffer).await.map(drop).map_err(|error| self.io_error(error))
+    async fn read(&mut self, buffer: &mut [u8], deadline: Instant) -> Result<(), HandshakeError> {
+        let read = timeout_at(deadline, self.link.io.read_exact(buffer)).await.map_err(|_| self.timeout_error())?;
+        read.map(drop).map_err(|error| self.io_error(error))
     }
 
     fn io_error(&self, source: io::Error) -> HandshakeError {
@@ -98,6 +99,6 @@ impl Exchange {
     }
 
     pub(super) fn timeout_error(&self) -> HandshakeError {
-        HandshakeError::Timeout { waiting_for: self.waiting_for, after: HANDSHAKE_TIMEOUT }
+        HandshakeError::Timeout { waiting_for: self.waiting_for, after: STEP_TIMEOUT }
     }
 }

@@ -5,18 +5,17 @@
 
 use super::exchange::Exchange;
 use super::server::send_rejection;
-use super::{AuthenticatedLink, HANDSHAKE_TIMEOUT, HandshakeError, Identity, Peer, sanitize};
+use super::{AuthenticatedLink, HandshakeError, Identity, Peer, sanitize};
 use crate::auth::{Keys, SessionKey, Transcript};
 use crate::link::{Link, LinkInfo};
 use longshore_wire::handshake::{Binding, Challenge, Hello, Membership, Message, Proof, RejectCode, VERSION};
 use longshore_wire::service::PairSecret;
 use longshore_wire::{NodeId, Role};
-use tokio::time::timeout;
 
 /// The credential name in the hello. No credential of a cluster can have it, because of the colon.
 const PAIR_CREDENTIAL: &str = "site:pair";
 
-/// Authenticates this worker and the worker `peer`, which it has dialed, to each other. Takes at most 5 s.
+/// Authenticates this worker and the worker `peer`, which it has dialed, to each other.
 ///
 /// # Errors
 /// Fails, and closes the link, if the link has no TLS, another node answers, or the two secrets differ.
@@ -27,13 +26,12 @@ pub async fn pair_client_handshake(
     secret: &PairSecret,
 ) -> Result<AuthenticatedLink, HandshakeError> {
     let mut exchange = Exchange::new(link);
-    let result = timeout(HANDSHAKE_TIMEOUT, authenticate_as_client(&mut exchange, identity, peer, secret)).await;
-    let peer = result.map_err(|_| exchange.timeout_error())??;
+    let peer = authenticate_as_client(&mut exchange, identity, peer, secret).await?;
     Ok(AuthenticatedLink { peer, link: exchange.finish(), is_client: true })
 }
 
 /// Authenticates a worker that has dialed this one, and then this worker to it. `find_secrets` returns the secrets
-/// that a worker may prove. Returns the link and the secret that was proved. Takes at most 6 s.
+/// that a worker may prove. Returns the link and the secret that was proved.
 ///
 /// # Errors
 /// Fails, and closes the link, if the link has no TLS, the worker is unknown, or the two secrets differ.
@@ -43,8 +41,7 @@ pub async fn pair_server_handshake(
     find_secrets: impl FnOnce(NodeId) -> Vec<PairSecret>,
 ) -> Result<(AuthenticatedLink, PairSecret), HandshakeError> {
     let mut exchange = Exchange::new(link);
-    let result = timeout(HANDSHAKE_TIMEOUT, authenticate_as_server(&mut exchange, identity, find_secrets)).await;
-    match result.unwrap_or_else(|_| Err(exchange.timeout_error())) {
+    match authenticate_as_server(&mut exchange, identity, find_secrets).await {
         Ok((peer, secret)) => Ok((AuthenticatedLink { peer, link: exchange.finish(), is_client: false }, secret)),
         Err(error) => {
             send_rejection(exchange, &error).await;
@@ -71,6 +68,7 @@ async fn authenticate_as_client(
         nonce: rand::random(),
         release: identity.release.clone(),
         ticket: None,
+        is_plaintext: false,
     });
     let hello_body = exchange.send(&hello).await?;
     let (message, challenge_body) = exchange.receive("the challenge").await?;

@@ -2,7 +2,7 @@
 //! its own.
 
 use super::exchange::Exchange;
-use super::{AuthenticatedLink, HANDSHAKE_TIMEOUT, HandshakeError, Identity, Peer, bound_exporter, sanitize};
+use super::{AuthenticatedLink, HandshakeError, Identity, Peer, bound_exporter, sanitize};
 use crate::auth::{
     KnownCredential, KnownSecret, ThrottleKey, Transcript, Verifiers, server_proof, session_key, verify_client_proof,
 };
@@ -23,7 +23,7 @@ const REJECTION_SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// connection, which could discard the rejection before the client has read it.
 const MAX_DRAIN_BYTES: u64 = 64 * 1024;
 
-/// Runs the server side of the handshake: authenticates the client, then this control node to it. Takes at most 5 s.
+/// Runs the server side of the handshake: authenticates the client, then this control node to it.
 /// A rejection is logged and sent to the client.
 ///
 /// # Errors
@@ -36,8 +36,7 @@ pub fn server_handshake<'a>(
     Box::pin(async move {
         let mut exchange = Exchange::new(link);
         let mut hello = None;
-        let result = timeout(HANDSHAKE_TIMEOUT, authenticate(&mut exchange, identity, verifiers, &mut hello)).await;
-        match result.unwrap_or_else(|_| Err(exchange.timeout_error())) {
+        match authenticate(&mut exchange, identity, verifiers, &mut hello).await {
             Ok(peer) => Ok(AuthenticatedLink { peer, link: exchange.finish(), is_client: false }),
             Err(error) => {
                 log_rejection(&exchange.link.info, hello.as_ref(), &error);
@@ -118,7 +117,7 @@ async fn authenticate(
         key: session_key(&secret.verifier.server_key, &transcript),
         cluster_id: hello.cluster_id,
         release: sanitize(&hello.release),
-        carrier: exchange.link.info.carrier,
+        carrier: exchange.link.info.carrier.weakest(hello.is_plaintext),
         remote: exchange.link.info.remote,
     })
 }

@@ -187,6 +187,7 @@ pub(crate) fn hello() -> Hello {
         nonce: [1; 32],
         release: String::new(),
         ticket: None,
+        is_plaintext: false,
     }
 }
 

@@ -38,6 +38,15 @@ async fn both_sides_are_authenticated(carrier: Carrier) {
     }
 }
 
+#[tokio::test]
+async fn a_session_is_unencrypted_if_a_box_in_between_adds_tls() {
+    let cluster = Cluster::new();
+    let (dialed, mut accepted) = link_pair(Carrier::Tcp).await;
+    accepted.info.carrier = Carrier::Tls;
+    let (_client, server) = cluster.run_handshake(&cluster.client(), (dialed, accepted)).await;
+    assert_eq!(server.unwrap().peer.carrier, Carrier::Tcp);
+}
+
 async fn a_wrong_secret_is_rejected(carrier: Carrier) {
     let cluster = Cluster::new();
     let client = Client { keyring: keyring(&Secret::generate(), "worker"), ..cluster.client() };

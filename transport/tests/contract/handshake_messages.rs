@@ -109,7 +109,7 @@ async fn an_oversized_message_is_rejected(carrier: Carrier) {
     assert!(matches!(dialed.unwrap_err(), HandshakeError::TooLong { .. }));
 }
 
-/// The timeout of 5 s applies to the whole handshake, not to each read.
+/// The timeout applies to a whole message, not to each read.
 #[tokio::test]
 async fn a_slowly_sent_message_times_out() {
     async fn write_slowly(link: &mut Link, bytes: &[u8]) {

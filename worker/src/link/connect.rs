@@ -4,6 +4,7 @@
 
 use super::connection::{Attached, Connection, Owner, OwnerDirective, Tunnel};
 use super::dispatch::{ControlSessionHandler, Dispatcher};
+use super::endpoints::{is_same_listener, without_downgrade};
 use super::error::{ConnectError, OwnerHint, Redirect};
 use super::known_controls::KnownControls;
 use super::report::Reporter;
@@ -17,7 +18,6 @@ use longshore_transport::{
     client_handshake,
 };
 use longshore_wire::handshake::RejectCode;
-use longshore_wire::uri::TlsVerify;
 use longshore_wire::worker::{Accepted, Attach, AttachReply};
 use longshore_wire::{ClusterUri, Endpoint, Epoch, Labels, RequestId, Transport, class, decode, encode};
 use std::sync::Arc;
@@ -97,6 +97,9 @@ impl Connector {
             let message = "cluster.discovery is empty; waiting for a control node to dial this worker (run `longshore node connect URI` on a control node)";
             return Err(ConnectError::new(message));
         }
+        if self.known_controls.requires_encryption().await {
+            self.discovery.require_encryption();
+        }
         let hinted = async {
             let Redirect { addresses, carrier } = &owner_hint?.successor;
             Some(timeout(HINT_LOOKUP_TIMEOUT, self.safe_endpoints(addresses, *carrier)).await.ok()?.0)
@@ -110,7 +113,7 @@ impl Connector {
             let is_last_owner = owner_hint.is_some_and(|owner_hint| owner_hint.last_owner == Some(endpoint.address));
             (!is_last_owner, !hinted.iter().flatten().any(|hint| is_same_listener(hint, endpoint)))
         });
-        match self.attach_through(endpoints.clone(), &self.dial_options, target).await {
+        match self.attach_through_configured(endpoints.clone(), target).await {
             Ok(attached) => return Ok(attached),
             Err(attach_errors) => errors.extend(attach_errors),
         }
@@ -130,7 +133,7 @@ impl Connector {
     /// Finds the owner through these URIs, without any fallback.
     pub(super) async fn connect_only_through(&self, uris: &[ClusterUri]) -> Result<Attached, ConnectError> {
         let endpoints = self.discovery.resolve_all(uris).await.map_err(ConnectError::new)?.endpoints;
-        let attached = self.attach_through(endpoints, &self.dial_options, AttachTarget::AnyOwner).await;
+        let attached = self.attach_through_configured(endpoints, AttachTarget::AnyOwner).await;
         attached.map_err(|errors| ConnectError::combine(errors, "the new cluster URIs did not resolve to any endpoint"))
     }
 
@@ -169,6 +172,21 @@ impl Connector {
         let reason = error.message;
         tracing::info!(reason, "cannot reach the other control nodes; trying the configured addresses");
         self.connect(target, None).await
+    }
+
+    /// Tries the endpoints of the configured URIs. Once they have led to an encrypted session, DNS can no longer turn
+    /// encryption off. A redirect from a zone that has only plaintext records does not count.
+    async fn attach_through_configured(
+        &self,
+        endpoints: Vec<Endpoint>,
+        target: AttachTarget,
+    ) -> Result<Attached, Vec<ConnectError>> {
+        let offers_encryption = endpoints.iter().any(|endpoint| endpoint.transport.is_encrypted());
+        let attached = self.attach_through(endpoints, &self.dial_options, target).await?;
+        if offers_encryption && !attached.connection.carrier().is_plaintext() {
+            self.known_controls.require_encryption().await;
+        }
+        Ok(attached)
     }
 
     /// Tries endpoints until one leads to the owner.
@@ -428,46 +446,5 @@ impl Connector {
         // A worker that is already on QUIC prefers QUIC endpoints.
         endpoints.sort_by_key(|endpoint| endpoint.transport != Transport::Quic);
         (endpoints, errors)
-    }
-}
-
-/// Returns an endpoint received from the cluster if it is at least as secure as the current session. A worker that uses
-/// TLS never follows a redirect to plaintext, and never stops verifying certificates. QUIC is allowed only for workers
-/// that already use it.
-fn without_downgrade(current: Carrier, endpoint: Endpoint) -> Option<Endpoint> {
-    let encrypted = matches!(current, Carrier::Tls | Carrier::Wss | Carrier::Quic);
-    let tls_verify = endpoint.tls_verify.filter(|verify| *verify != TlsVerify::Binding);
-    let is_transport_allowed = endpoint.transport != Transport::Quic || current == Carrier::Quic;
-    let keeps_encryption = endpoint.transport.is_encrypted() || !encrypted;
-    (is_transport_allowed && keeps_encryption).then_some(Endpoint { tls_verify, ..endpoint })
-}
-
-/// Whether both endpoints refer to the same listener, possibly under different host names.
-fn is_same_listener(one: &Endpoint, other: &Endpoint) -> bool {
-    (one.transport, one.address) == (other.transport, other.address) && (!one.is_unresolved() || one.host == other.host)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn redirect_never_downgrades_the_transport() {
-        let endpoint = |text: &str, tls_verify| Endpoint {
-            transport: text.parse().unwrap(),
-            address: "127.0.0.1:1".parse().unwrap(),
-            host: "c1".into(),
-            path: "/".into(),
-            tls_verify,
-        };
-        assert!(without_downgrade(Carrier::Wss, endpoint("tcp", None)).is_none());
-        assert!(without_downgrade(Carrier::Tls, endpoint("wss", None)).is_some());
-        assert!(without_downgrade(Carrier::Tcp, endpoint("ws", None)).is_some());
-        assert!(without_downgrade(Carrier::Quic, endpoint("tcp", None)).is_none());
-        assert!(without_downgrade(Carrier::Quic, endpoint("quic", None)).is_some());
-        assert!(without_downgrade(Carrier::Wss, endpoint("quic", None)).is_none());
-        let verify = |tls_verify| without_downgrade(Carrier::Tls, endpoint("tls", tls_verify)).unwrap().tls_verify;
-        assert_eq!(verify(Some(TlsVerify::Binding)), None);
-        assert_eq!(verify(Some(TlsVerify::Ca)), Some(TlsVerify::Ca));
     }
 }

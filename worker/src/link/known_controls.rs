@@ -22,6 +22,9 @@ struct Record {
     is_encrypted: bool,
     is_quic: bool,
     addresses: Vec<ClusterUri>,
+    /// Whether the configured URIs have ever led to an encrypted session.
+    #[serde(default)]
+    requires_encryption: bool,
 }
 
 impl KnownControls {
@@ -51,6 +54,7 @@ impl KnownControls {
             is_encrypted: matches!(carrier, Carrier::Tls | Carrier::Wss | Carrier::Quic),
             is_quic: carrier == Carrier::Quic,
             addresses: Vec::new(),
+            requires_encryption: record.requires_encryption,
         };
         for address in addresses {
             if !next.addresses.contains(address) {
@@ -60,8 +64,24 @@ impl KnownControls {
         if next == *record || (next.addresses.is_empty() && record.addresses.is_empty()) {
             return;
         }
-        let bytes = serde_json::to_vec(&next).expect("addresses always serialize to JSON");
         *record = next;
+        self.store(&record).await;
+    }
+
+    /// Whether the configured URIs have ever led to an encrypted session.
+    pub(super) async fn requires_encryption(&self) -> bool {
+        self.record.lock().await.requires_encryption
+    }
+
+    pub(super) async fn require_encryption(&self) {
+        let mut record = self.record.lock().await;
+        if !std::mem::replace(&mut record.requires_encryption, true) {
+            self.store(&record).await;
+        }
+    }
+
+    async fn store(&self, record: &Record) {
+        let bytes = serde_json::to_vec(record).expect("addresses always serialize to JSON");
         let path = self.path.clone();
         if let Ok(Err(error)) = longshore_spawn::spawn_blocking(move || replace_file(&path, &bytes)).await {
             tracing::warn!(%error, "cannot store the addresses of the control nodes");

@@ -46,6 +46,11 @@ impl Group {
     }
 }
 
+fn is_unencrypted(worker: &Node) -> bool {
+    let transport = worker.via.as_ref().and_then(|via| via.transport.parse::<longshore_wire::Transport>().ok());
+    transport.is_some_and(|transport| !transport.is_encrypted())
+}
+
 impl<'a> Viewer<'a> {
     pub(crate) fn new(scan: &'a Scan, site: &'a Site, selector: Option<&Selector>) -> Self {
         let state = &scan.inputs.state;
@@ -83,6 +88,7 @@ impl<'a> Viewer<'a> {
             quorum: inputs.quorum,
             control_nodes: if self.is_site() { BTreeMap::new() } else { tally(controls) },
             workers: tally(self.workers.keys().map(|worker| self.worker_state(*worker))),
+            unencrypted_workers: self.workers.values().filter(|worker| is_unencrypted(worker)).count(),
             tasks: tally(tasks.iter().map(|(_, state)| state)),
             affected_workers,
             affected_tasks,

@@ -135,7 +135,7 @@ async fn answer_counts_after_the_next_server_was_asked() {
     // Each server's share of the timeout is 1 s. The many servers leave a busy machine time for the late answer.
     for others in [slow, unknowing] {
         let nameservers = [vec![slow], vec![others; 14]].concat();
-        let options = ResolverOptions { nameservers, timeout: Duration::from_secs(15), proxy_resolves: false };
+        let options = ResolverOptions { nameservers, timeout: Duration::from_secs(15), ..ResolverOptions::default() };
         let found = Discovery::new(options).resolve(&"longshore://c.test:1".parse().unwrap()).await.unwrap();
         assert_eq!(endpoint_strings(&found), ["tls://127.0.0.7:1 (c.test)"]);
     }
