@@ -158,6 +158,8 @@ pub struct Api {
     pub socket: PathBuf,
     /// Whether the TCP addresses use HTTPS, with the certificate from `[tls]`.
     pub tls: ApiTls,
+    /// Whether workers may relay calls of the API. Each call needs a token.
+    pub through_workers: bool,
     /// Ignored, and accepted only for compatibility. TCP clients always need a token.
     pub loopback: Option<String>,
 }
@@ -165,7 +167,7 @@ pub struct Api {
 impl Default for Api {
     fn default() -> Self {
         let listen = vec![([127, 0, 0, 1], 8138).into()];
-        Self { listen, socket: PathBuf::new(), tls: ApiTls::default(), loopback: None }
+        Self { listen, socket: PathBuf::new(), tls: ApiTls::default(), through_workers: false, loopback: None }
     }
 }
 
@@ -355,7 +357,7 @@ pub struct Timers {
     /// A session is considered lost after receiving nothing for this long.
     #[serde(with = "duration")]
     pub session_lost_after: Duration,
-    /// The timeout for one connection attempt.
+    /// The timeout for each round trip of a connection attempt.
     #[serde(with = "duration")]
     pub connect_timeout: Duration,
     /// The initial reconnect backoff.
@@ -392,7 +394,7 @@ impl Default for Timers {
         Self {
             ping_every: millis(5000),
             session_lost_after: millis(10_000),
-            connect_timeout: millis(5000),
+            connect_timeout: millis(6000),
             reconnect_min: millis(200),
             reconnect_max: millis(10_000),
             heartbeat: millis(100),

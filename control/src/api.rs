@@ -138,5 +138,6 @@ pub(crate) fn router(context: Arc<Context>, auth_mode: access::AuthMode) -> Rout
             .await
         }
     });
-    router.merge(routes::dashboard::files::router()).fallback(not_found).method_not_allowed_fallback(method_not_allowed)
+    let public_files = (auth_mode != access::AuthMode::Relayed).then(routes::dashboard::files::router);
+    router.merge(public_files.unwrap_or_default()).fallback(not_found).method_not_allowed_fallback(method_not_allowed)
 }

@@ -15,7 +15,7 @@ mod restored;
 
 use self::components::{CoreComponents, Sockets, peer_session_options};
 use self::restored::RestoredNode;
-use crate::api::{ApiError, ApiListener};
+use crate::api::ApiError;
 use crate::consensus::{CompactionLimits, Group, GroupError, GroupOptions};
 use crate::lifecycle::{Lifecycle, StopReason};
 use crate::options::{ApiListen, Bootstrap, Options};
@@ -114,7 +114,7 @@ impl ControlNode {
         let disk = DiskSpace::new(dir.path(), options.min_free_disk_bytes, lifecycle.stop_token().clone());
         let blobs = Blobs::open(dir.path(), disk.clone()).map_err(StartError::Blobs)?;
         let admissions = options.listen.iter().map(|listen| listen.options.admission.clone()).collect();
-        let sockets = Sockets::bind(options.listen, &options.api, options.api_tls).await?;
+        let sockets = Sockets::bind(options.listen, &options.api, options.api_tls, options.api_through_workers).await?;
         let identity = Identity::new(dir.node(), Role::Control, options.cluster.clone(), options.release.clone());
         let registration = Join {
             node: dir.node(),
@@ -174,7 +174,7 @@ impl ControlNode {
             login: options.login,
             bootstrap: options.bootstrap,
         };
-        let (api, bound) = (sockets.api.iter().map(ApiListener::address).collect(), sockets.bound_addresses.clone());
+        let (api, bound) = (sockets.api_addresses(), sockets.bound_addresses.clone());
         let handover = core.start_remaining(sockets, leave_requests).await?;
         Ok(Self { dir, lifecycle, handover, api_addresses: api, listen_addresses: bound })
     }

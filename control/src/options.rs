@@ -40,6 +40,8 @@ pub struct Options {
     pub api: Vec<ApiListen>,
     /// The certificate for the API's TCP listeners. Without one, they use plain HTTP.
     pub api_tls: Option<ServerTls>,
+    /// Whether workers may relay connections to the API.
+    pub api_through_workers: bool,
     /// The identity providers whose ID tokens the API accepts.
     pub login: Providers,
     /// Maximum number of concurrent sessions with workers and clients.

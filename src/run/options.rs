@@ -15,6 +15,7 @@ use longshore_transport::{
 use longshore_upgrade::Upgrader;
 use longshore_wire::Role;
 use longshore_wire::credential::Verifier;
+use longshore_wire::uri::TlsVerify;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
@@ -51,7 +52,9 @@ pub(super) fn environment() -> impl Iterator<Item = (String, String)> {
 /// Returns the DNS resolver options.
 pub(crate) fn resolver_options(config: &Config) -> ResolverOptions {
     let proxy_resolves = proxy(config).is_some_and(|proxy| proxy.resolves_names());
-    ResolverOptions { nameservers: config.dns.nameservers.clone(), timeout: config.dns.timeout, proxy_resolves }
+    let requires_encryption = config.tls.verify != TlsVerify::default();
+    let (nameservers, timeout) = (config.dns.nameservers.clone(), config.dns.timeout);
+    ResolverOptions { nameservers, timeout, proxy_resolves, requires_encryption }
 }
 
 /// Returns the options for dialing other nodes.
@@ -118,6 +121,7 @@ pub(crate) fn control_options(
         dial: outbound_options(config)?,
         api,
         api_tls: (config.api.tls == ApiTls::On).then(|| server_tls(config, &data_dir)).transpose()?,
+        api_through_workers: config.api.through_workers,
         login: login_providers(config)?,
         max_sessions: usize::try_from(config.limits.sessions).unwrap_or(usize::MAX),
         timers: longshore_control::Timers {

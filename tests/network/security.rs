@@ -1,5 +1,6 @@
 //! Authentication, authorization and certificates.
 
+mod api_through_workers;
 mod api_tokens;
 mod certificates;
 mod credentials;

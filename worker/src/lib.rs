@@ -17,6 +17,7 @@
 //! `options` and `error`.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod api_relay;
 mod background;
 mod budget;
 mod data_dir;

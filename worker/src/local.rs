@@ -27,8 +27,9 @@ struct Local {
     background: Background,
 }
 
-/// Opens the worker's own socket.
+/// Opens the worker's own socket, and the one for the cluster's API.
 pub(crate) fn serve(tasks: &Supervisor, sockets: &Sockets, background: &Background) -> Option<OpenSocket> {
+    crate::api_relay::start(tasks.data_dir().root(), sockets.uplink().sessions(), background);
     let routes = Routes::new(Local { tasks: tasks.clone(), sockets: sockets.clone(), background: background.clone() });
     let routes = routes.add(local::STATUS, status).add(local::LOGS, logs).add(local::RESTART, restart);
     sockets.open_local(routes, tasks.statuses(), &background.stop)

@@ -2,20 +2,22 @@
 
 use crate::route::schema::{Schemas, is_null, named_schema};
 use crate::route::{self, Spec};
+use crate::topics::NDJSON;
 use crate::{Access, Problem, header};
 use utoipa::openapi::header::HeaderBuilder;
 use utoipa::openapi::path::{HttpMethod, Operation, OperationBuilder, Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{
-    ComponentsBuilder, Content, InfoBuilder, KnownFormat, Object, ObjectBuilder, OpenApiBuilder, Paths, Ref, RefOr,
-    Required, Response, ResponseBuilder, Schema, SchemaFormat, Type,
+    ArrayBuilder, ComponentsBuilder, Content, InfoBuilder, KnownFormat, Object, ObjectBuilder, OpenApiBuilder, Paths,
+    Ref, RefOr, Required, Response, ResponseBuilder, Schema, SchemaFormat, Type,
 };
 
 const DESCRIPTION: &str = "Tags show where an operation is served: on a control node (`control`), a task's socket \
     (`app-socket`) or the worker's own socket (`worker-socket`). Unix sockets need no token. A token with a selector \
     may call only operations with the tag `site`. The schema of a stream describes one line, or the data of one \
-    event. Later releases add fields and enum values.";
+    event. With the header `Accept: application/json`, lines come as one array. Later releases add fields and enum \
+    values.";
 
 /// Builds the OpenAPI document as JSON, and collects its named schemas in `schemas`.
 fn build(schemas: &mut Schemas) -> String {
@@ -102,8 +104,8 @@ fn parameters(spec: &Spec, schemas: &mut Schemas) -> Vec<Parameter> {
     if spec.takes_request_id() {
         parameters.push(header(
             header::REQUEST_ID,
-            Some("^[0-7][0-9A-HJKMNP-TV-Z]{25}$"),
-            "A random ULID. A retry with the same id receives the original response.",
+            Some("^([0-7][0-9A-HJKMNP-TV-Z]{25}|[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12})$"),
+            "A random ULID or UUID. A retry with the same id receives the original response.",
         ));
         parameters.push(header(
             header::SINCE,
@@ -135,6 +137,10 @@ fn response(spec: &Spec, status: u16, content: route::Content, schemas: &mut Sch
     let mut response = ResponseBuilder::new().description(reason.unwrap_or_default());
     for (name, doc) in spec.reply_headers {
         response = response.header(*name, HeaderBuilder::new().description(Some(*doc)).build());
+    }
+    if let Some((NDJSON, Some(describe))) = content {
+        let lines = ArrayBuilder::new().items(describe(schemas));
+        response = response.content("application/json", Content::new(Some(lines)));
     }
     let contents = contents(content, spec.media, schemas).filter(|_| !matches!(status, 101 | 204));
     contents.fold(response, |response, (media, content)| response.content(media, content)).build()

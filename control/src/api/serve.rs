@@ -5,7 +5,7 @@
 use super::middleware::access::AuthMode;
 use crate::options::ApiListen;
 use axum::Router;
-use longshore_http::{Server, Socket};
+use longshore_http::{RelayedConnection, Server, Socket};
 use longshore_transport::{Budget, ServerTls};
 use std::fs::{self, Permissions};
 use std::io;
@@ -13,11 +13,12 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use tokio::net::{TcpListener, UnixListener, UnixSocket, UnixStream};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 /// Memory budget of one listener, for connections, request bodies in progress and unread responses.
 const LISTENER_MEMORY_BYTES: usize = 128 * 1024 * 1024;
-/// Maximum number of connections waiting to be accepted on the Unix socket.
+/// Maximum number of connections waiting to be accepted, on the Unix socket or from workers.
 const LISTEN_BACKLOG: u32 = 1024;
 
 /// An error that prevents the API from listening.
@@ -38,7 +39,8 @@ pub enum ApiError {
 #[derive(Debug)]
 pub(crate) struct ApiListener {
     socket: Socket,
-    address: ApiListen,
+    /// `None` for the connections that workers relay.
+    address: Option<ApiListen>,
     auth_mode: AuthMode,
     /// The memory budget for this listener's clients. Each listener has its own, so that network clients cannot starve
     /// the Unix socket.
@@ -52,12 +54,18 @@ impl ApiListener {
             ApiListen::Tcp(address) => bind_tcp(*address, tls).await,
             ApiListen::Unix(path) => {
                 let socket = Socket::Unix(bind_unix(path).await?);
-                Ok(Self::new(socket, listen.clone(), AuthMode::FilePermissions))
+                Ok(Self::new(socket, Some(listen.clone()), AuthMode::FilePermissions))
             }
         }
     }
 
-    fn new(socket: Socket, address: ApiListen, auth_mode: AuthMode) -> Self {
+    /// Creates the listener for the connections that workers relay, and the sender that passes them to it.
+    pub(crate) fn relayed() -> (Self, mpsc::Sender<RelayedConnection>) {
+        let (sender, connections) = mpsc::channel(LISTEN_BACKLOG as usize);
+        (Self::new(Socket::Relayed(connections), None, AuthMode::Relayed), sender)
+    }
+
+    fn new(socket: Socket, address: Option<ApiListen>, auth_mode: AuthMode) -> Self {
         Self { socket, address, auth_mode, memory: Budget::new("the API", LISTENER_MEMORY_BYTES) }
     }
 
@@ -67,7 +75,7 @@ impl ApiListener {
     }
 
     /// Returns the bound address, including the port that the OS assigned.
-    pub(crate) fn address(&self) -> ApiListen {
+    pub(crate) fn address(&self) -> Option<ApiListen> {
         self.address.clone()
     }
 
@@ -79,10 +87,10 @@ impl ApiListener {
     pub(crate) async fn serve(self, router: Router, max_connections: usize, stop: CancellationToken) {
         let Self { socket, address, auth_mode, memory: budget } = self;
         let _socket_cleanup = match &address {
-            ApiListen::Unix(path) => Some(RemoveOnDrop(path.clone())),
-            ApiListen::Tcp(_) => None,
+            Some(ApiListen::Unix(path)) => Some(RemoveOnDrop(path.clone())),
+            _ => None,
         };
-        let caller_name = (auth_mode != AuthMode::Token).then(|| "local".to_owned());
+        let caller_name = (auth_mode == AuthMode::FilePermissions).then(|| "local".to_owned());
         Server { socket, router, budget, max_connections, caller_name }.serve(stop).await;
     }
 }
@@ -102,7 +110,7 @@ async fn bind_tcp(address: SocketAddr, tls: Option<&ServerTls>) -> Result<ApiLis
         Some(tls) => Socket::Tls(listener, tls.clone()),
         None => Socket::Tcp(listener),
     };
-    Ok(ApiListener::new(socket, ApiListen::Tcp(local), AuthMode::Token))
+    Ok(ApiListener::new(socket, Some(ApiListen::Tcp(local)), AuthMode::Token))
 }
 
 async fn bind_unix(path: &Path) -> Result<UnixListener, ApiError> {

@@ -27,6 +27,7 @@ use crate::workers::{
     self, Attacher, FanOut, Logs, Proxies, ProxyOptions, UsageCollector, WorkerHandover, WorkerRequests, WorkerRouter,
 };
 use longshore_discovery::Discovery;
+use longshore_http::RelayedConnection;
 use longshore_storage::DiskSpace;
 use longshore_transport::{
     Budget, DialOptions, Identity, Listener, ProofThrottle, ServerTls, SessionOptions, StreamBudget,
@@ -60,6 +61,8 @@ pub(super) struct Sockets {
     pub(super) advertised_addresses: Vec<ClusterUri>,
     /// The listeners of the HTTP API.
     pub(super) api: Vec<ApiListener>,
+    /// Takes the connections to the API that workers relay, if they may.
+    api_relay: Option<mpsc::Sender<RelayedConnection>>,
     /// The certificate, if there is one. All TLS listeners share it.
     pub(super) tls: Option<ServerTls>,
     /// The URL scheme of the API's TCP listeners: `http` or `https`.
@@ -71,6 +74,7 @@ impl Sockets {
         listen: Vec<Listen>,
         api: &[ApiListen],
         api_tls: Option<ServerTls>,
+        api_through_workers: bool,
     ) -> Result<Self, StartError> {
         let tls = api_tls.clone();
         let api_scheme = if api_tls.is_some() { "https" } else { "http" };
@@ -78,6 +82,7 @@ impl Sockets {
             listeners: vec![],
             bound_addresses: vec![],
             advertised_addresses: vec![],
+            api_relay: None,
             api: vec![],
             tls,
             api_scheme,
@@ -95,13 +100,21 @@ impl Sockets {
         for api_listen in api {
             sockets.api.push(ApiListener::bind(api_listen, api_tls.as_ref()).await?);
         }
+        if api_through_workers {
+            let (listener, relay) = ApiListener::relayed();
+            sockets.api.push(listener);
+            sockets.api_relay = Some(relay);
+        }
         Ok(sockets)
+    }
+
+    pub(super) fn api_addresses(&self) -> Vec<ApiListen> {
+        self.api.iter().filter_map(ApiListener::address).collect()
     }
 
     /// Creates the dashboard state, with a base URL derived from the API's listeners.
     fn dashboard(&self, me: NodeId) -> api::Dashboard {
-        let listeners: Vec<_> = self.api.iter().map(ApiListener::address).collect();
-        api::Dashboard::new(me, self.api_scheme, &listeners, &self.advertised_addresses)
+        api::Dashboard::new(me, self.api_scheme, &self.api_addresses(), &self.advertised_addresses)
     }
 }
 
@@ -196,7 +209,7 @@ impl CoreComponents {
         leave_requests: mpsc::Receiver<LeaveRequest>,
     ) -> Result<WorkerHandover, GroupError> {
         let dependents = self.create_dependents(&sockets);
-        let acceptor = self.create_acceptor(&dependents);
+        let acceptor = self.create_acceptor(&dependents, &sockets);
         self.serve_peers(&dependents, &acceptor);
         let admissions = sockets.listeners.iter().map(|listener| listener.admission().clone()).collect();
         let backpressure =
@@ -391,7 +404,7 @@ impl CoreComponents {
     }
 
     /// Creates the acceptor, which authenticates incoming sessions and passes them to their handlers.
-    fn create_acceptor(&self, dependents: &DependentComponents) -> Arc<Acceptor> {
+    fn create_acceptor(&self, dependents: &DependentComponents, sockets: &Sockets) -> Arc<Acceptor> {
         let DependentComponents { proxies, requests, kv, topics, files, services, live_sessions, .. } = dependents;
         let attaching = Attacher {
             me: self.registration.node,
@@ -407,6 +420,7 @@ impl CoreComponents {
             files.clone(),
             services.clone(),
             self.lifecycle.clone(),
+            sockets.api_relay.clone(),
         );
         Arc::new(Acceptor {
             rejections: dependents.problems.diagnostics.rejections.clone(),
@@ -470,7 +484,8 @@ fn serve_api(lifecycle: &Lifecycle, listeners: Vec<ApiListener>, context: api::C
     let context = Arc::new(context);
     // The TCP listeners share the API's file descriptors, so that enough are left for the node itself. The Unix socket
     // is not counted, because only the node's own user can open it.
-    let tcp_listeners = listeners.iter().filter(|listener| matches!(listener.address(), ApiListen::Tcp(_))).count();
+    let tcp_listeners =
+        listeners.iter().filter(|listener| matches!(listener.address(), Some(ApiListen::Tcp(_)))).count();
     let connections = descriptors_for_api() / tcp_listeners.max(1);
     for listener in listeners {
         let router = api::router(Arc::clone(&context), listener.auth_mode());

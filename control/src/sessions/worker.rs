@@ -9,6 +9,7 @@
 //!
 //! A session that no proxy uses and that carries no stream is closed after a timeout, with a redirect to the owner.
 
+mod api_relay;
 mod downloads;
 mod drain;
 mod events;
@@ -31,6 +32,7 @@ use crate::services::Services;
 use crate::workers::{AttachedSession, Attacher, Successors, WorkerConnection, redirect};
 use bytes::Bytes;
 use limits::{LimitsByWorker, MAX_SESSIONS_PER_WORKER, WorkerLimits};
+use longshore_http::RelayedConnection;
 use longshore_state::Command;
 use longshore_transport::{
     AuthenticatedLink, Head, Peer, RejectAll, Request, Session, SessionHandler, SessionOptions, Stream, splice,
@@ -50,10 +52,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 /// A worker that does not attach within this time is disconnected.
-const FIRST_ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_ATTACH_TIMEOUT: Duration = Duration::from_secs(8);
 /// An unused session stays open for this long, because the worker may be connecting to its owner (the control node that
 /// manages it), or need a tunnel.
 const UNUSED_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,6 +74,8 @@ pub(crate) struct WorkerContext {
     files: Files,
     pub(super) services: Services,
     lifecycle: Lifecycle,
+    /// Takes the connections to the API that workers relay, if they may.
+    api_relay: Option<mpsc::Sender<RelayedConnection>>,
     /// Serves the membership stream to tasks.
     members: events::MemberReaders,
     /// Predicts which control node would take over each worker if this one failed.
@@ -87,6 +92,7 @@ impl WorkerContext {
         files: Files,
         services: Services,
         lifecycle: Lifecycle,
+        api_relay: Option<mpsc::Sender<RelayedConnection>>,
     ) -> Self {
         let members = events::MemberReaders::new();
         let successors = Successors::default();
@@ -97,6 +103,7 @@ impl WorkerContext {
             files,
             services,
             lifecycle,
+            api_relay,
             members,
             successors,
             limits: LimitsByWorker::default(),
@@ -272,6 +279,7 @@ impl SessionHandler for WorkerHandler {
                 }),
                 Err(failure) => stream.reset(failure),
             },
+            class::API => worker.relay_api(stream),
             class::SERVICE => worker.relay(&body, stream),
             class::TUNNEL => match decode_body::<NodeId>(&body) {
                 Ok(owner) => lifecycle.spawn_task(async move { worker.tunnel(owner, stream).await }),

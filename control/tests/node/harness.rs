@@ -98,6 +98,7 @@ async fn start_in(
         dial: dial_options(),
         api: vec![ApiListen::Unix(dir.join("api.sock"))],
         api_tls: None,
+        api_through_workers: false,
         max_sessions,
         timers: Timers::default(),
         release: "test".to_owned(),

@@ -6,6 +6,7 @@
 //! that the routes have parsed.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod array;
 pub mod client;
 mod connection;
 pub mod convert;
@@ -27,7 +28,7 @@ pub use json::json;
 pub use problem::{Problem, convert_rejection};
 pub use reply::{IntoReply, Reply, Streamed, paginate};
 pub use routes::{BufferedRequest, Endpoint, Routes};
-pub use serve::{Server, Socket};
+pub use serve::{RelayedBy, RelayedConnection, Server, Socket};
 pub use upgrade::upgrade;
 
 use axum::http::HeaderName;

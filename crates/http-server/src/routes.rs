@@ -3,13 +3,13 @@
 
 use crate::input::{FromBody, Input};
 use crate::reply::{IntoReply, Reply};
-use crate::{Problem, connection};
+use crate::{Problem, array, connection};
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodFilter, on};
 use flate2::read::DeflateDecoder;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use longshore_api::route::Spec;
 use longshore_api::{Route, openapi};
 use serde::de::DeserializeOwned;
@@ -130,7 +130,11 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
             for path in paths(endpoint.spec, &self.endpoints) {
                 let endpoint = endpoint.clone();
                 let serve = serve.clone();
-                router = router.route(path, on(method, move |request: Request| serve(endpoint, request)));
+                let handler = move |request: Request| {
+                    let is_array = array::is_requested(&request);
+                    serve(endpoint, request).map(move |reply| if is_array { array::from_lines(reply) } else { reply })
+                };
+                router = router.route(path, on(method, handler));
             }
         }
         router

@@ -14,6 +14,7 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::net::{TcpListener, UnixListener};
+use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -34,7 +35,16 @@ pub enum Socket {
     Unix(UnixListener),
     Tcp(TcpListener),
     Tls(TcpListener, ServerTls),
+    /// Connections that other nodes have accepted.
+    Relayed(mpsc::Receiver<RelayedConnection>),
 }
+
+/// A connection that another node has accepted.
+pub type RelayedConnection = (Box<dyn Io>, RelayedBy);
+
+/// The name of the node that relays a connection. Added to each of its requests as an extension.
+#[derive(Debug, Clone)]
+pub struct RelayedBy(pub String);
 
 /// An HTTP server on one socket.
 #[derive(Debug)]
@@ -54,13 +64,13 @@ impl Server {
     /// Serves until `stop` is cancelled, and then gives the requests in flight a grace period to finish.
     pub fn serve(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let Self { socket, router, budget, max_connections, caller_name } = self;
+            let Self { mut socket, router, budget, max_connections, caller_name } = self;
             // Charging each connection an equal share of the budget also enforces the connection limit.
             let connection_bytes = CONNECTION_BYTES.max(budget.limit() / max_connections.max(1));
             let tls = if let Socket::Tls(_, tls) = &socket { Some(tls.clone()) } else { None };
             // Builds the routes once. Otherwise axum does it for every request.
             let router = router.with_state(());
-            let handler = ConnectionHandler { tls, router, stop: stop.clone() };
+            let handler = ConnectionHandler { tls, router, stop: stop.clone(), relayed_by: None };
             let mut tasks = JoinSet::new();
             loop {
                 let accepted = tokio::select! {
@@ -70,7 +80,7 @@ impl Server {
                     accepted = socket.accept() => accepted,
                 };
                 match accepted {
-                    Ok(stream) => {
+                    Ok((stream, relayed_by)) => {
                         let client = loop {
                             match ClientConnection::open(&budget, connection_bytes, caller_name.as_deref()) {
                                 None if !stop.is_cancelled() => sleep(BUDGET_RETRY_DELAY).await,
@@ -78,7 +88,7 @@ impl Server {
                             }
                         };
                         if let Some(client) = client {
-                            tasks.spawn(handler.clone().run(stream, client));
+                            tasks.spawn(ConnectionHandler { relayed_by, ..handler.clone() }.run(stream, client));
                         }
                     }
                     Err(error) => {
@@ -94,15 +104,19 @@ impl Server {
 }
 
 impl Socket {
-    async fn accept(&self) -> io::Result<Box<dyn Io>> {
+    async fn accept(&mut self) -> io::Result<(Box<dyn Io>, Option<RelayedBy>)> {
         match self {
-            Self::Unix(listener) => Ok(Box::new(listener.accept().await?.0)),
+            Self::Unix(listener) => Ok((Box::new(listener.accept().await?.0), None)),
             Self::Tcp(listener) | Self::Tls(listener, _) => {
                 let (stream, _) = listener.accept().await?;
                 // If this fails, the first read fails too.
                 let _ = set_tcp_options(&stream);
-                Ok(Box::new(stream))
+                Ok((Box::new(stream), None))
             }
+            Self::Relayed(connections) => match connections.recv().await {
+                Some((stream, relayed_by)) => Ok((stream, Some(relayed_by))),
+                None => std::future::pending().await,
+            },
         }
     }
 }
@@ -113,6 +127,7 @@ struct ConnectionHandler {
     tls: Option<ServerTls>,
     router: Router,
     stop: CancellationToken,
+    relayed_by: Option<RelayedBy>,
 }
 
 impl ConnectionHandler {
@@ -134,9 +149,14 @@ impl ConnectionHandler {
             None => stream,
         };
         let router = TowerToHyperService::new(self.router);
+        let relayed_by = self.relayed_by;
         let service = service_fn(move |request| {
             let client = client.clone();
-            let response_future = router.call(client.wrap_request(request));
+            let mut request = client.wrap_request(request);
+            if let Some(relayed_by) = &relayed_by {
+                request.extensions_mut().insert(relayed_by.clone());
+            }
+            let response_future = router.call(request);
             async move { response_future.await.map(|response| client.wrap_response(response)) }
         });
         let mut builder = http1::Builder::new();

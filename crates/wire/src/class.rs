@@ -66,6 +66,8 @@ pub const EVENT: &str = "event";
 /// One page of the membership stream. [`MembersRequest`](crate::events::MembersRequest); the control node sends one
 /// [`MembersPage`](crate::events::MembersPage) and finishes.
 pub const MEMBERS: &str = "members";
+/// A connection to the HTTP API that a worker relays. Empty, then HTTP/1.1 in both directions.
+pub const API: &str = "api";
 /// A worker's operator-assigned labels, sent in each new session and after each change. [`Labels`](crate::Labels).
 pub const LABELS: &str = "labels";
 /// Like [`LABELS`], in strict mode: the worker ignores its configured labels.

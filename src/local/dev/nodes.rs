@@ -223,6 +223,7 @@ impl DevConfig {
             dial: dial_options()?,
             api: vec![ApiListen::Unix(self.api_socket(number)), ApiListen::Tcp((Ipv4Addr::LOCALHOST, 0).into())],
             api_tls: None,
+            api_through_workers: false,
             max_sessions: MAX_SESSIONS,
             timers: Timers::default(),
             release: RELEASE.to_owned(),

@@ -21,7 +21,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt as _, stream};
 use longshore_api::Access;
 use longshore_api::route::Spec;
-use longshore_http::{ClientConnection, Problem, convert_rejection};
+use longshore_http::{ClientConnection, Problem, RelayedBy, convert_rejection};
 use longshore_state::{Scope, Token};
 use longshore_transport::LogLimit;
 use longshore_wire::{ClusterUri, Code, Digest, Failure, NodeId};
@@ -37,6 +37,8 @@ pub(crate) enum AuthMode {
     FilePermissions,
     /// By a bearer token.
     Token,
+    /// By a bearer token, also for public routes, because the connection comes through a worker.
+    Relayed,
 }
 
 /// The authorization requirements of a route.
@@ -165,8 +167,10 @@ async fn run_or_reject<F: Future<Output = Response>>(
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
+    let via = request.extensions().get().map(|RelayedBy(worker)| format!(" via {worker}")).unwrap_or_default();
     match authorization {
-        Ok((caller, token, site)) => {
+        Ok((mut caller, token, site)) => {
+            caller.push_str(&via);
             request.extensions_mut().insert(CallerName(caller.clone()));
             request.extensions_mut().insert(token);
             request.extensions_mut().insert(site);
@@ -188,7 +192,8 @@ async fn run_or_reject<F: Future<Output = Response>>(
                 response
             }
         }
-        Err(Rejection { caller, failure }) => {
+        Err(Rejection { mut caller, failure }) => {
+            caller.push_str(&via);
             let status = failure.code.http_status();
             let reason = failure.message.as_str();
             let method = request.method();
@@ -254,7 +259,7 @@ fn authorize(
         return Ok(("socket".to_owned(), CallerToken::NONE, Site::default()));
     }
     // `Host` is not checked: a load balancer may probe under any host name, and the response is not confidential.
-    let Some(required) = required_scope(rule.access) else {
+    let Some(required) = required_scope(rule.access).or((auth_mode == AuthMode::Relayed).then_some(Scope::Read)) else {
         return Ok((ANONYMOUS_CALLER.to_owned(), CallerToken::NONE, Site::default()));
     };
     let unknown_advice = advice(!context.login.is_empty(), headers);

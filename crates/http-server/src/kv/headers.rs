@@ -4,8 +4,9 @@ use crate::Problem;
 use axum::http::{HeaderMap, HeaderName, header};
 use longshore_wire::RequestId;
 use longshore_wire::kv::{Condition, WriteId};
+use ulid::Ulid;
 
-/// The id of a write, a ULID. A retry with the same id returns the original outcome.
+/// The id of a write, a ULID or a UUID. A retry with the same id returns the original outcome.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-longshore-request-id");
 /// The header with a Raft log index from an earlier response (`X-Longshore-Index`). A client sends it together with the
 /// request id, unchanged in every retry.
@@ -57,7 +58,16 @@ pub fn write_id(headers: &HeaderMap) -> Result<Option<WriteId>, Problem> {
 /// Parses the request id alone.
 pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<RequestId>, Problem> {
     let Some(id) = single_header(headers, &REQUEST_ID)? else { return Ok(None) };
-    id.parse().map(Some).map_err(|_| Problem::invalid(format!("{REQUEST_ID}: '{id}' is not a ULID (26 characters)")))
+    let invalid = || Problem::invalid(format!("{REQUEST_ID}: '{id}' is neither a ULID nor a UUID"));
+    id.parse().ok().or_else(|| parse_uuid(id)).map(Some).ok_or_else(invalid)
+}
+
+/// A UUID has the same 128 bits as a ULID.
+fn parse_uuid(text: &str) -> Option<RequestId> {
+    let has_groups = text.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+    let digits = text.replace('-', "");
+    let is_valid = has_groups && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    u128::from_str_radix(&digits, 16).ok().filter(|_| is_valid).map(|bits| Ulid(bits).into())
 }
 
 /// Fills in a missing `X-Longshore-Since` for a client that marks its retries with `X-Longshore-Repeat: yes` instead.
@@ -119,8 +129,11 @@ mod tests {
         assert_eq!(write_id(&headers(&[])).unwrap(), None);
         let both = write_id(&headers(&[(REQUEST_ID, ID), (SINCE, "7")])).unwrap();
         assert_eq!(both, Some(WriteId { id, since: 7 }));
+        let uuid = request_id(&headers(&[(REQUEST_ID, "00000000-0000-0000-0000-0000000001aF")])).unwrap();
+        assert_eq!(uuid.map(RequestId::as_u128), Some(0x1af));
         for malformed in [
             &[(REQUEST_ID, ID)][..],
+            &[(REQUEST_ID, "+0000000-0000-0000-0000-000000000001"), (SINCE, "7")],
             &[(SINCE, "7")],
             &[(REQUEST_ID, "1"), (SINCE, "7")],
             &[(REQUEST_ID, ID), (SINCE, "-1")],

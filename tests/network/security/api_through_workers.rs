@@ -1,0 +1,44 @@
+//! The API through a worker's session.
+
+use crate::harness::http;
+use crate::harness::process::{Cli, stderr, wait_for};
+use crate::harness::single::SingleNode;
+use crate::harness::workers::{wait_responsive, worker};
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+
+#[test]
+fn a_worker_relays_the_api_only_if_allowed_and_only_with_a_token() {
+    let mut single = SingleNode::start();
+    let mut ulm = worker(&single, "ulm", &single.wss_uri(), "");
+    ulm.start(&[]);
+    wait_responsive(&single, "ulm");
+    let dir = single.dir.path().to_owned();
+    for scope in ["read", "operate"] {
+        let created = single.cli().json(&["token", "create", scope, "--scope", scope]);
+        fs::write(dir.join(scope), created["token"].as_str().unwrap()).unwrap();
+    }
+    let socket = dir.join("ulm/api.sock");
+    assert_eq!(fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o600);
+    let run = |token: &str, words: &[&str]| {
+        Cli::for_socket(&socket).run(&[&["--token-file", dir.join(token).to_str().unwrap()], words].concat())
+    };
+    let refused = stderr(&run("read", &["node", "list"]));
+    assert!(refused.contains("api.through_workers"), "{refused}");
+
+    single.control.kill();
+    let config = dir.join("control-1.toml");
+    fs::write(&config, fs::read_to_string(&config).unwrap().replace("[api]\n", "[api]\nthrough_workers = true\n"))
+        .unwrap();
+    single.control.start(&[]);
+    wait_for("the relay", || {
+        let output = run("read", &["node", "list"]);
+        if output.status.success() { Ok(()) } else { Err(stderr(&output)) }
+    });
+    for path in ["/v1/nodes", "/livez", "/", "/ui/"] {
+        assert_eq!(http::call(&socket, "GET", path, b"").unwrap().status, 401, "{path}");
+    }
+    assert!(!run("read", &["kv", "put", "k", "v"]).status.success());
+    assert!(run("operate", &["kv", "put", "k", "v"]).status.success());
+    single.control.wait_log(&["audit: a change", "operate via ulm"]);
+}
