@@ -1,7 +1,7 @@
 //! What a project may contain, and how bad input and missing tools are reported.
 
 use crate::harness::compose::{Fleet, STACK};
-use crate::harness::process::{BINARY, stderr};
+use crate::harness::process::{BINARY, stderr, wait_for};
 use crate::harness::secrets::{assert_nowhere, put};
 use crate::harness::single::{PeerIdentity, SingleNode};
 use std::fs;
@@ -135,6 +135,25 @@ fn neither_a_health_check_nor_compose_quotes_a_secret_from_a_rendered_file() {
         assert!(!task.to_string().contains("hunter2"), "{task}");
         fleet.stop();
     }
+}
+
+#[test]
+fn a_service_keeps_its_mount_of_the_app_socket_through_a_restart_of_the_worker() {
+    let Some(mut fleet) = Fleet::start() else { return };
+    fleet.engine.import("curl:1", &["curl"]);
+    let project = "services: {till: {image: 'curl:1', init: true, command: sleep 900, volumes: ['${LONGSHORE_SOCKET}:/app.sock']}}";
+    fleet.run(&[("compose.yaml", project)]);
+    let wait_socket = |fleet: &Fleet| {
+        wait_for("the app socket", || {
+            let reply = fleet.exec("till", "curl -sS --unix-socket /app.sock http://app/v1/self 2>&1 || true");
+            if reply.contains("worker-1") { Ok(fleet.process("till")) } else { Err(reply) }
+        })
+    };
+    let process = wait_socket(&fleet);
+    fleet.worker.kill();
+    fleet.worker.start(&[]);
+    assert_eq!(wait_socket(&fleet), process);
+    fleet.stop();
 }
 
 #[test]

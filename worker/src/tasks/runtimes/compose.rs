@@ -11,6 +11,7 @@
 
 mod adapt;
 mod adoption;
+mod app_socket;
 mod checks;
 mod cli;
 mod container;

@@ -10,7 +10,7 @@ use super::model::{Model, Resource, Service};
 use super::mounts::Mounts;
 use super::neighbours::VOLUME_NAMES_LABEL;
 use super::origin::Origin;
-use super::{Project, checks, images, networks, volumes};
+use super::{Project, app_socket, checks, images, networks, volumes};
 use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::engine::{EngineInfo, NO_SELINUX_LABEL, WORKER_LABEL, worker_id};
 use crate::tasks::runtimes::plan::RunPlan;
@@ -120,7 +120,7 @@ impl Project {
             let files = [("secrets", &model.secrets), ("configs", &model.configs)];
             let mut inputs: Vec<String> =
                 files.iter().flat_map(|kind| self.file_inputs(service, kind, launch)).collect();
-            inputs.extend(seeds.into_iter().chain(socket_input(service, launch)));
+            inputs.extend(seeds.into_iter().chain(app_socket::redirect_mounts(service, launch)));
             if !inputs.is_empty() {
                 service.labels.insert(INPUTS_LABEL.to_owned(), self.content().hash_text(&format!("{inputs:?}")));
             }
@@ -170,16 +170,6 @@ fn dotenv_input(dotenv: &str, name: &str) -> String {
     let is_open = |line: &&str| ['"', '\''].iter().any(|quote| line.matches(*quote).count() % 2 == 1);
     let is_whole = !lines.iter().any(|line| line.contains(['$', '\\']) || is_open(line));
     if is_whole { lines.join("\n") } else { dotenv.to_owned() }
-}
-
-/// Each run has a new app socket, so a service that mounts that file, and not its directory, must be replaced.
-fn socket_input(service: &mut Service, launch: &LaunchSpec) -> Option<String> {
-    let socket = launch.path_in("LONGSHORE_SOCKET").filter(|socket| socket.exists())?;
-    let mut mounts = service.volumes.iter_mut();
-    let mount = mounts.find(|mount| mount.source.as_ref().is_some_and(|source| source.as_path() == socket))?;
-    // At boot, the engine would otherwise create a directory in its place.
-    mount.bind["create_host_path"] = json!(false);
-    Some(format!("{:?}", socket.metadata().and_then(|socket| socket.modified()).ok()))
 }
 
 #[cfg(test)]

@@ -6,12 +6,12 @@
 mod adopt;
 mod observe;
 
-use super::Project;
 use super::adapt::Adapted;
 use super::error::ProjectError;
 use super::judge::{Judge, Options, Repair, Scope, Step, UpError};
 use super::logs::{self, Logs};
 use super::report::{AdoptionReport, ProjectReport};
+use super::{Project, app_socket};
 use crate::tasks::process::clock::boot_ms;
 use crate::tasks::process::lifecycle::RunOutcome;
 use crate::tasks::runtimes::engine::{Error, block_on};
@@ -98,6 +98,11 @@ impl Project {
             let (sender, orders) =
                 watch::channel(DesiredProject { paused: plan.desired.paused, ..DesiredProject::default() });
             background.spawn(read_orders(sender));
+            match plan.launch.path_in("LONGSHORE_SOCKET").map(app_socket::listen) {
+                Some(Ok(relay)) => drop(background.spawn(relay)),
+                Some(Err(error)) => logs::note(&format!("cannot provide the app socket to containers: {error}")),
+                None => {}
+            }
             Launcher::new(self, plan, orders, send_report).run().await
         };
         block_on(Box::pin(run)).unwrap_or_else(|error| not_started(error.to_string()))

@@ -167,9 +167,7 @@ pub(super) fn find_added_mounts(old: &Container, new: &Adapted, launch: &LaunchS
     let of_image = &new.images[old.service()]["Config"]["Volumes"];
     let is_intended = |source: &Path| {
         new.mounts.content.source_of(source).is_some_and(|(_, method)| matches!(method, Method::Copy))
-            || launch
-                .path_in("LONGSHORE_SOCKET")
-                .is_some_and(|socket| socket == source || socket.parent() == Some(source))
+            || launch.path_in("LONGSHORE_SOCKET").and_then(Path::parent).is_some_and(|dir| source.starts_with(dir))
     };
     let added = new.model.services[old.service()].volumes.iter().filter(|mount| {
         old.mounts.iter().all(|it| it.destination != mount.target.as_path())
