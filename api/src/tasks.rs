@@ -20,8 +20,10 @@ routes! {
     /// Upgrades the connection to a session for one command in the environment of a running task.
     EXEC: POST "/v1/tasks/{task}/exec", Admin, ((), ()) -> Raw, site(), status(101),
         headers(&[("Upgrade", "`longshore/1`, with `Connection: upgrade`")]);
-    /// Restarts a task.
-    RESTART: POST "/v1/tasks/{task}/restart", Operate, (RestartQuery, ()) -> Json<TaskChanged>, site();
+    /// Restarts a task, unless it runs and is known to be unable to start again.
+    RESTART: POST "/v1/tasks/{task}/restart", Operate, ((), ()) -> Json<TaskChanged>, site();
+    /// Restarts a task, even if it is known to be unable to start again.
+    FORCE_RESTART: POST "/v1/tasks/{task}/restart/force", Operate, ((), ()) -> Json<TaskChanged>, site();
     /// Restarts one service of a task's Compose project. The task's worker must be connected.
     RESTART_SERVICE: POST "/v1/tasks/{task}/services/{service}/restart", Operate, ((), ()) -> Json<ServiceRestart>, site();
     /// Asks a task's worker how the project that it would adopt differs from the app. The response may hold passwords.
@@ -31,13 +33,6 @@ routes! {
 }
 
 requests! {
-    /// Options for restarting a task.
-    pub struct RestartQuery {
-        /// Whether to stop a running task even if it is known to be unable to start again.
-        #[serde(default, skip_serializing_if = "crate::is_default")]
-        pub force: bool,
-    }
-
     /// Selects the tasks to list.
     pub struct TaskQuery {
         /// Only the tasks of this instance.

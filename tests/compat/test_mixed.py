@@ -151,7 +151,12 @@ class Interfaces(unittest.TestCase):
     def tour(self, cli, control, worker):
         with Cluster(cli) as cluster:
             cluster.start([control], [worker])
-            Tour(cluster, OLD_LEVEL, SHAPES).run()
+            shapes = dict(SHAPES)
+            first_apply = "apply -f fleet.toml"
+            if (cli, control) == (NEW, OLD) and first_apply in shapes:
+                # Only a control node of 0.9.0 can plan a version that is not deployed.
+                shapes[first_apply] = {it for it in shapes[first_apply] if not it.startswith(".changes[].plan")}
+            Tour(cluster, OLD_LEVEL, shapes).run()
 
     def test_old_worker_with_new_control_node(self):
         self.tour(NEW, NEW, OLD)

@@ -136,7 +136,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ),
     (
         "crates/state/src",
-        "lib proposals snapshot services reconcile plan deadlines rollouts gate placement machine events command queue webhooks responses dedup problems incidents outboxes topics kv flows secrets auth nodes outcome event history shares timers",
+        "lib proposals snapshot services reconcile plan deadlines rollouts gate placement machine events command queue webhooks responses dedup problems incidents outboxes topics kv flows secrets auth nodes outcome event history shares timers diff",
     ),
     (
         "transport/src",
@@ -144,7 +144,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ),
     (
         "worker/src",
-        "lib worker local link handlers tasks services download socket status users fence data_dir descriptors budget reserve log_index uplink_addresses background options error",
+        "lib worker local api_relay link handlers tasks services download socket status users fence data_dir descriptors budget reserve log_index uplink_addresses background options error",
     ),
     ("worker/src/tasks", "supervisor machine setup data guard runtimes archives logs process"),
 ];

@@ -13,7 +13,8 @@ use crate::common::task::{describe_outboxes, describe_outdated_secrets, download
 use crate::output::print_fields;
 use crate::output::warn;
 use crate::output::{self, Table};
-use longshore_api::tasks::{self, Container, RestartQuery, Task, TaskChanged, TaskQuery};
+use longshore_api::Code;
+use longshore_api::tasks::{self, Container, Task, TaskChanged, TaskQuery};
 
 /// Runs a `longshore task` subcommand.
 pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
@@ -38,7 +39,13 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
             })
         }
         Args::Restart { task, service: None, force } => {
-            let changed = remote.api.call(tasks::RESTART, [&task]).query(&RestartQuery { force }).await?;
+            let changed = match remote.api.call(tasks::RESTART, [&task]).await {
+                // A control node before 0.9.0 lacks the other route.
+                Err(error) if force && error.code() == Code::Conflict => {
+                    remote.api.call(tasks::FORCE_RESTART, [&task]).await?
+                }
+                result => result?,
+            };
             print_changed(remote, &changed, &format!("restarting task {task}"))?;
             if let TaskChanged::Task(task) = changed {
                 warn(

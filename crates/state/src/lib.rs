@@ -18,6 +18,7 @@ mod auth;
 mod command;
 mod deadlines;
 mod dedup;
+mod diff;
 mod event;
 mod events;
 mod flows;

@@ -76,7 +76,7 @@ fn shops_move_in_by_three_commands_and_an_offline_one_follows_with_its_own_passw
     );
     assert_nowhere(&fleet.engine.dir.path().join("stack"), b"of-kiel");
 
-    // The earlier version would give Kiel the app's own values, by a rollback or by a restore.
+    // The earlier version would give Kiel the app's own values, so neither a rollback nor a restore brings it.
     let kiel = fleet.engine.shell("docker ps -q --filter publish=8002");
     let rollback = fleet.cli.run(&["flow", "rollback", "stack", "--wait"]);
     assert!(!rollback.status.success() && stderr(&rollback).contains("lacks the settings"), "{rollback:?}");
@@ -84,7 +84,9 @@ fn shops_move_in_by_three_commands_and_an_offline_one_follows_with_its_own_passw
     fleet.cli.text(&["snapshot", "restore", snapshot.to_str().unwrap(), "--data", restored.to_str().unwrap()]);
     fleet.single.restart_on(&restored);
     fleet.cli = fleet.single.cli();
-    wait_task(&fleet.cli, "stack", "kiel", |task| task["reason"].to_string().contains("lacks the settings"));
+    wait_task(&fleet.cli, "stack", "kiel", |task| {
+        task["reason"].to_string().contains("another value than the restored")
+    });
     assert_eq!(fleet.engine.shell("docker ps -q --filter publish=8002"), kiel);
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }

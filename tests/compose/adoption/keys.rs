@@ -2,6 +2,7 @@
 
 use super::ADOPT;
 use crate::harness::compose::{Fleet, assert_applied};
+use crate::harness::process::wait_for;
 use serde_json::Value;
 
 /// Keys that any kernel and any supported Docker accept.
@@ -92,6 +93,9 @@ fn every_key_of_a_container_is_refused_by_name_and_then_imported() {
     assert_eq!(observe(), before);
     let namespaces = |service| fleet.exec(service, "readlink /proc/self/ns/net; readlink /proc/self/ns/pid");
     assert_eq!(namespaces("sidecar"), namespaces("same"));
-    assert_eq!(fleet.engine.shell("docker ps -aq | wc -l"), "5");
+    wait_for("the old containers to be removed", || {
+        let count = fleet.engine.shell("docker ps -aq | wc -l");
+        if count == "5" { Ok(()) } else { Err(count) }
+    });
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }

@@ -1,6 +1,6 @@
 //! A restore stops and downgrades no working task.
 
-use crate::harness::changes::{Fleet, assert_mentions};
+use crate::harness::changes::{Fleet, SERVICE_SCRIPT, assert_mentions};
 use crate::harness::process::{wait_feature_level, wait_for};
 use crate::harness::secrets::wait_task;
 
@@ -94,4 +94,77 @@ fn tasks_that_the_snapshot_lacks_keep_their_processes_and_are_taken_over() {
     wait_task(&fleet.cli, "till", "w2", |task| task["state"] == "running");
     wait_no_problem_of_the_restore(&fleet);
     assert_eq!(tasks.map(|task| fleet.starts(task)), before);
+}
+
+#[test]
+fn no_rollback_starts_the_version_of_the_snapshot_on_newer_data() {
+    let mut fleet = start(2);
+    fleet.deploy("till", "data = 'keep'");
+    fleet.run("flow start till --batch 1 --min-ready 1s --wait", 0);
+    fleet.save_snapshot();
+    fleet.deploy("till", "data = 'keep'");
+    fleet.run("flow upgrade till", 0);
+    fleet.restore();
+    fleet.wait_status(&["till: 2 tasks changed since the restored snapshot"]);
+
+    fleet.deploy("till", "data = 'keep'");
+    let faulty = fleet.cli.json(&["app", "show", "till"])["versions"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| it["version"].as_u64())
+        .max();
+    for worker in ["w1", "w2"] {
+        fleet.touch(&format!("crash-till-{worker}-{}", faulty.flatten().unwrap()));
+    }
+    assert_mentions(&fleet.run("flow upgrade till --auto-rollback", 1), &["on the data of version 3"]);
+    assert_mentions(&fleet.run("flow rollback till", 4), &["on the data of version 3"]);
+    let starts = ["till-w1", "till-w2"].map(|task| fleet.starts(task));
+    assert!(starts.iter().all(|versions| !versions[1..].contains(&"2".to_owned())), "{starts:?}");
+    assert!(starts.iter().any(|versions| versions == &["2", "3"]), "{starts:?}");
+}
+
+#[test]
+fn commands_after_a_restore_reach_the_tasks_that_it_has_kept() {
+    let mut fleet = start(1);
+    fleet.deploy("scale", "env.PASSWORD = '{{ labels.vat }}'");
+    fleet.run("node label w1 vat=1", 0);
+    for command in
+        ["flow start till --min-ready 1s --wait", "flow stop till --wait", "flow start scale --min-ready 1s --wait"]
+    {
+        fleet.run(command, 0);
+    }
+    fleet.save_snapshot();
+    fleet.run("flow start till --min-ready 1s --wait", 0);
+    fleet.run("node label w1 vat=2 --wait", 0);
+    fleet.workers[0].suspend();
+    fleet.restore();
+    fleet.run("node label w1 vat=3", 0);
+    fleet.run("flow stop till", 0);
+    fleet.workers[0].signal(rustix::process::Signal::CONT);
+    wait_for("the label and the stop", || {
+        let seen = (fleet.starts("scale-w1").pop().unwrap(), fleet.is_running("till-w1"));
+        if seen == ("1 3".to_owned(), false) { Ok(()) } else { Err(format!("{seen:?}")) }
+    });
+}
+
+#[test]
+fn the_loss_of_an_adopted_tasks_data_is_reported() {
+    let mut fleet = start(1);
+    let script =
+        SERVICE_SCRIPT.replace("exec sleep", "touch $LONGSHORE_DATA/rows; echo $LONGSHORE_DATA >$DIR/data\nexec sleep");
+    fleet.run(&format!("app deploy {}", fleet.write_app("db", &script, "data = 'pinned'").display()), 0);
+    fleet.run("node drain w1", 0);
+    fleet.run("flow start db --on one", 0);
+    fleet.save_snapshot();
+    fleet.run("node ready w1", 0);
+    wait_task(&fleet.cli, "db", "w1", |task| task["verdict"] == "healthy");
+    fleet.restore();
+    wait_task(&fleet.cli, "db", "w1", |task| task["state"] == "running");
+    assert_eq!(fleet.starts("db-w1").len(), 1);
+
+    let data = std::fs::read_to_string(fleet.shared_dir().join("data")).unwrap();
+    std::fs::remove_file(format!("{}/rows", data.trim())).unwrap();
+    fleet.reboot(0);
+    fleet.wait_status(&["started empty, without the earlier data"]);
 }

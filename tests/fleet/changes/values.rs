@@ -65,9 +65,9 @@ fn a_wrong_label_stops_after_one_wave_and_its_correction_reaches_every_till() {
     let output = fleet.run("node label --where role=worker vat=wrong --wait", 1);
     assert_mentions(&output, &["the label vat", "`longshore node label` with a corrected value"]);
     let [broken] = reached(&fleet)[..] else { panic!("{:?}", reached(&fleet)) };
-    assert_mentions(&fleet.run("node label --where role=worker vat=wrong", 0), &["still fails with new values"]);
+    assert_mentions(&fleet.run("node label --where role=worker vat=wrong", 0), &["has failed with new values"]);
     assert_mentions(&fleet.run("flow rollback till", 4), &["its last change is a label"]);
-    assert_mentions(&fleet.run("status", 1), &["the rollout of label vat failed", "an older value of label vat"]);
+    fleet.wait_status(&["the rollout of label vat failed", "an older value of label vat"]);
 
     let spared = Vec::from_iter((0..WORKERS.len()).filter(|index| WORKERS[*index] != broken));
     drain_and_return(&fleet, WORKERS[spared[0]]);
@@ -99,7 +99,7 @@ fn a_failed_secret_value_reaches_no_further_till_by_any_command() {
 
     let repeated = try_put(&fleet.cli, &["till/db", "--wait"], "wrong");
     assert_eq!(repeated.status.code(), Some(1));
-    assert_mentions(&stderr(&repeated), &["still fails with new values", "correct its value"]);
+    assert_mentions(&stderr(&repeated), &["has failed with new values", "correct its value"]);
     assert_eq!(try_put(&fleet.cli, &["till/card", "--wait"], "card2").status.code(), Some(1));
     fleet.run(&format!("node label {spared} vat=7 --wait"), 1);
     drain_and_return(&fleet, spared);
@@ -108,6 +108,36 @@ fn a_failed_secret_value_reaches_no_further_till_by_any_command() {
 
     put(&fleet.cli, &["till/db", "--wait"], "db2");
     assert_eq!([broken, spared].map(|worker| last_start(&fleet, worker)), ["19 db2 card3", "7 db2 card3"]);
+}
+
+#[test]
+fn an_unrelated_put_does_not_bring_the_value_that_broke_a_drained_till() {
+    let fleet = start_tills();
+    try_put(&fleet.cli, &["till/db", "--wait"], "wrong");
+    let [broken] = reached(&fleet)[..] else { panic!("{:?}", reached(&fleet)) };
+    fleet.run(&format!("node drain {broken}"), 0);
+    assert_eq!(try_put(&fleet.cli, &["till/card", "--wait"], "card2").status.code(), Some(1));
+    assert_eq!(reached(&fleet), [broken]);
+    put(&fleet.cli, &["till/db", "--wait"], "db2");
+    let spared = WORKERS.into_iter().find(|worker| *worker != broken).unwrap();
+    assert_eq!(last_start(&fleet, spared), "19 db2 card2");
+}
+
+#[test]
+fn a_value_that_a_restore_has_lost_is_replaced_in_waves() {
+    let mut fleet = start_tills();
+    fleet.save_snapshot();
+    put(&fleet.cli, &["till/db", "--wait"], "db2");
+    fleet.restore();
+    for worker in WORKERS {
+        wait_task(&fleet.cli, "till", worker, |task| task["reason"].to_string().contains("secret put till/db"));
+    }
+    assert_eq!(try_put(&fleet.cli, &["till/db", "--wait"], "wrong").status.code(), Some(1));
+    let [broken] = reached(&fleet)[..] else { panic!("{:?}", reached(&fleet)) };
+    let spared = WORKERS.into_iter().find(|worker| *worker != broken).unwrap();
+    assert_eq!(last_start(&fleet, spared), "19 db2 card1");
+    put(&fleet.cli, &["till/db", "--wait"], "db3");
+    assert_eq!([broken, spared].map(|worker| last_start(&fleet, worker)), ["19 db3 card1"; 2]);
 }
 
 #[test]

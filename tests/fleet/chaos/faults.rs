@@ -319,6 +319,12 @@ impl ChaosCluster {
         if description.contains("flow release") {
             self.attempt(&["flow", "release", app]);
         }
+        // A task that has changed since a restored snapshot is kept until an operator names a version.
+        let problems = self.cli.get("/v1/problems")?;
+        let is_kept = |problem: &serde_json::Value| problem["kind"] == "rollout_stalled" && problem["name"] == app;
+        if problems["problems"].as_array().unwrap().iter().any(is_kept) {
+            self.attempt(&["app", "deploy", &self.path(app), "--upgrade", "--detach"]);
+        }
         if self.cli.get(&format!("/v1/instances/{app}"))?["upgrade"]["state"] == "failed" {
             self.attempt(&["flow", "upgrade", app, "--detach"]);
         }

@@ -98,7 +98,7 @@ fn a_restarted_worker_checks_a_task_whose_variables_cannot_be_rendered() {
 }
 
 #[test]
-fn health_is_unknown_while_the_check_cannot_be_rendered() {
+fn a_check_keeps_a_removed_label_through_a_restart_of_the_worker() {
     let mut site = SiteFixture::start(1);
     site.write("status", "200");
     site.deploy(SERVER_SCRIPT, "health = { http = 'http://$IP:{{ labels.port }}/', interval = '100ms' }");
@@ -112,11 +112,10 @@ fn health_is_unknown_while_the_check_cannot_be_rendered() {
     });
     site.workers[0].kill();
     site.workers[0].start(&[]);
-    let has_reason =
-        |task: &serde_json::Value| task["reason"].as_str().is_some_and(|reason| reason.contains("check cannot run"));
-    let task = site.wait_task("the reason", has_reason);
-    assert_eq!(task["health"], "unknown");
-    assert!(task["reason"].as_str().unwrap().contains("labels.port"), "{task}");
+    site.workers[0].wait_log(&["connected to a control node"]);
+    let task = site.wait_task("the check to run", |task| {
+        task["health"] == "healthy" && task["reason"].to_string().contains("labels.port")
+    });
 
     site.run("node label w1 port=8080", 0);
     site.wait_task("the task to be healthy", |task| task["health"] == "healthy");

@@ -61,6 +61,7 @@ get /v1/nodes/{node}/exports/{id}
 delete /v1/nodes/{node}/exports/{id}
 post /v1/tasks/{task}/services/{service}/restart
 post /v1/tasks/{task}/stop
+post /v1/tasks/{task}/restart/force
 post /v1/tasks/{task}/restart"#;
 
 /// Two workers: `ours` is at site `north`, and `theirs` only claims to be. Each runs `web` and an instance `NAME-only`.

@@ -106,7 +106,11 @@ fn invariants_hold_and_sites_converge() {
 fn rare_seeds_pass() {
     let states = [CURRENT, SAFE_CHANGES].map(|level| Cluster::bootstrap(level).state);
     for (seed, situation) in [
+        (1187, "a task is drained while its last good value is about to be pruned"),
+        (3099, "a task is drained after a complete rollout has left it its values"),
+        (3411, "a second put takes a task out of its wave"),
         (4174, "a secret changes while a task runs a version that a restore has lost"),
+        (6131, "a revocation restarts the rollout of a wrong value"),
         (8915, "a task exits after another one has cleared `long_running`"),
         (24_176, "a scheduled task catches up during a run"),
         (68_513, "a secret is revoked that only a lost, last good version declares"),

@@ -283,7 +283,10 @@ impl Plan {
             replace_options: flags.is_some(),
             ..StartFlow::default()
         };
-        let Preview { plan, warnings, .. } = self.judge(entry, preview::start(client, entry, &request).await)?;
+        let Preview { plan, mut warnings, .. } = self.judge(entry, preview::start(client, entry, &request).await)?;
+        if plan.is_none() && self.needs_earlier_step(entry) {
+            warnings = vec![format!("{name}: not checked, because it depends on an earlier step")];
+        }
         // A real run reports pending tasks while it waits.
         if self.report.dry_run {
             self.warnings.extend(warnings);
@@ -372,19 +375,23 @@ impl Plan {
             Ok(preview) => return Ok(preview),
             Err(error) => error,
         };
-        let declared = &entry.resolved.declared;
-        let has_earlier_flow = self.flows.iter().any(|step| !matches!(step, FlowStep::Unchanged(_)));
-        let needs_earlier_step = (entry.flow.topic().is_some() && !self.topics.is_empty())
-            || (declared.settings.data_from.is_some() && has_earlier_flow)
-            || (!declared.reserve.is_zero() && !self.prune.is_empty());
         let warning = match error.downcast_ref().and_then(|error| describe_unchecked(entry.name, error)) {
             Some(warning) => warning,
-            None if needs_earlier_step => {
+            None if self.needs_earlier_step(entry) => {
                 format!("{}: not checked, because it depends on an earlier step: {error}", entry.name)
             }
             None => return Err(error.context(entry.file.location(entry.flow.offset))),
         };
         Ok(Preview { warnings: Vec::from_iter(self.report.dry_run.then_some(warning)), ..Preview::default() })
+    }
+
+    /// Whether the steps before an entry may change what the cluster says of it.
+    fn needs_earlier_step(&self, entry: &FlowEntry<'_>) -> bool {
+        let declared = &entry.resolved.declared;
+        let has_earlier_flow = self.flows.iter().any(|step| !matches!(step, FlowStep::Unchanged(_)));
+        (entry.flow.topic().is_some() && !self.topics.is_empty())
+            || (declared.settings.data_from.is_some() && has_earlier_flow)
+            || (!declared.reserve.is_zero() && (has_earlier_flow || !self.prune.is_empty()))
     }
 
     /// Records an instance that matches the file. `waits_for` is set if its rollout waits for `flow promote` or for its

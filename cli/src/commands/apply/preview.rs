@@ -28,15 +28,14 @@ pub(super) async fn start(client: &Client, entry: &FlowEntry<'_>, request: &Star
     let pending =
         describe_pending_groups(&planned).into_iter().map(|tasks| format!("{}: pending: {tasks}", entry.name));
     let mut warnings = Vec::from_iter(pending.chain(describe_missing_runtime(&planned, "would skip")));
-    warnings.extend(planned.plan.iter().flat_map(|plan| plan.warnings.clone()));
     let start = plan::assigned_workers(&planned);
-    let plan = (!start.is_empty()).then(|| InstancePlan {
-        instance: planned.instance,
-        to_version: planned.version,
-        start,
-        ..InstancePlan::default()
-    });
-    Ok(Preview { plan, delays: Vec::new(), warnings })
+    let mut plan = planned.plan.unwrap_or_default();
+    if start.is_empty() {
+        warnings.append(&mut plan.warnings);
+        return Ok(Preview { warnings, ..Preview::default() });
+    }
+    let plan = InstancePlan { instance: planned.instance, to_version: planned.version, start, ..plan };
+    Ok(Preview { plan: Some(plan), delays: Vec::new(), warnings })
 }
 
 /// Plans an update. Fails if the cluster would reject it.

@@ -6,7 +6,7 @@ use crate::api::views::tasks::{describe, effective_state, filter_by_instance_and
 use crate::api::views::{changes, delivery, status, summary};
 use crate::api::{Api, Context, Routes};
 use crate::clock::now_ms;
-use longshore_api::tasks::{self, RestartQuery, TaskChanged, TaskGone, TaskHealth, TaskQuery, TaskSummaryQuery};
+use longshore_api::tasks::{self, TaskChanged, TaskGone, TaskHealth, TaskQuery, TaskSummaryQuery};
 use longshore_api::{Consistency, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, convert, paginate};
 use longshore_problems::blockage;
@@ -22,7 +22,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(tasks::SUMMARY, summary)
         .add(tasks::SHOW, show)
         .add(tasks::RESTART, restart)
-        .add(tasks::STOP, stop)
+        .add(tasks::FORCE_RESTART, |api, input| commit_task_command(api, input, Command::RestartTask))
+        .add(tasks::STOP, |api, input| commit_task_command(api, input, Command::StopTask))
 }
 
 async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tasks::Task>>>, Problem> {
@@ -182,42 +183,35 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Probl
     Ok(description)
 }
 
-async fn restart(api: Api, input: Input<1, RestartQuery>) -> Result<TaskChanged, Problem> {
-    let site = input.extension::<Site>();
-    let state = site.view(api.read(Consistency::Linearizable).await?);
+async fn restart(api: Api, input: Input<1>) -> Result<TaskChanged, Problem> {
+    let state = input.extension::<Site>().view(api.read(Consistency::Linearizable).await?);
     let task = state.nodes().resolve_task(&input.path[0])?;
-    let obstacle = state.flows().task(&task).and_then(|task| state.flows().restart_obstacle(task));
-    if let Some(reason) = obstacle.filter(|_| !input.query.force) {
+    if let Some(reason) = state.flows().task(&task).and_then(|task| state.flows().restart_obstacle(task)) {
         let message = format!("the task '{task}' would not start again, because {reason}; --force restarts it anyway");
         return Err(Failure::new(Code::Conflict, message).into());
     }
-    commit_task_command(&api, (&site, &state), task, Command::RestartTask).await
-}
-
-async fn stop(api: Api, input: Input<1>) -> Result<TaskChanged, Problem> {
-    let site = input.extension::<Site>();
-    let state = site.view(api.read(Consistency::Linearizable).await?);
-    let task = state.nodes().resolve_task(&input.path[0])?;
-    commit_task_command(&api, (&site, &state), task, Command::StopTask).await
+    commit_task_command(api, input, Command::RestartTask).await
 }
 
 /// Commits a restart or stop command for one task, and returns the task as it is afterwards.
 async fn commit_task_command(
-    api: &Context,
-    (site, before): (&Site, &State),
-    task: TaskId,
+    api: Api,
+    input: Input<1>,
     command: fn(TaskId) -> Command,
 ) -> Result<TaskChanged, Problem> {
+    let site = input.extension::<Site>();
+    let before = site.view(api.read(Consistency::Linearizable).await?);
+    let task = before.nodes().resolve_task(&input.path[0])?;
     // The command itself reports a missing task, unless it repeats a request that has removed that task.
     if site.selector().is_some() {
         before.flows().find_task(&task)?;
     }
-    let interruptions = interruption_warnings(before, before.flows().task(&task).as_slice());
+    let interruptions = interruption_warnings(&before, before.flows().task(&task).as_slice());
     let interruptions = interruptions.into_values().flatten().collect();
     api.group.propose_one(command(task.clone())).await?;
     let state = site.view(api.read_after_write().await);
     Ok(match state.flows().task(&task) {
-        Some(task) => TaskChanged::Task(Box::new(tasks::Task { interruptions, ..describe(api, &state, task) })),
+        Some(task) => TaskChanged::Task(Box::new(tasks::Task { interruptions, ..describe(&api, &state, task) })),
         None => TaskChanged::Gone(TaskGone { task: task.0 }),
     })
 }

@@ -2,6 +2,7 @@
 //! without an event.
 
 use super::{delivery, replacements, tasks};
+use crate::diff::{Changed, changed_values};
 use crate::event::{Category, NewEvent};
 use crate::flows::Flows;
 use crate::flows::record::Instance;
@@ -9,13 +10,7 @@ use crate::flows::rollout::{Rollout, RolloutState};
 use crate::flows::secrets::SecretRolloutKind;
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
-use imbl::OrdMap;
-use imbl::ordmap::DiffItem;
 use longshore_wire::task::NodeState;
-use std::sync::Arc;
-
-/// A value before and after a command. `None` means that it does not exist in that state.
-pub(crate) type Changed<'a, V> = (Option<&'a V>, Option<&'a V>);
 
 /// Returns the events that describe all differences between two versions of the replicated state.
 pub(crate) fn between(before: &Flows, now: &Flows, changed_tasks: &[Changed<'_, Task>]) -> Vec<NewEvent> {
@@ -39,19 +34,6 @@ pub(crate) fn between(before: &Flows, now: &Flows, changed_tasks: &[Changed<'_, 
         events.extend(delivery::instance_events(old, new));
     }
     events
-}
-
-/// Iterates over the entries that differ, as pairs of old and new value.
-pub(crate) fn changed_values<'a, K: Ord + Clone, V: PartialEq>(
-    before: &'a OrdMap<K, Arc<V>>,
-    now: &'a OrdMap<K, Arc<V>>,
-) -> impl Iterator<Item = Changed<'a, V>> {
-    let items = (!before.ptr_eq(now)).then(|| before.diff(now)).into_iter().flatten();
-    items.map(|item| match item {
-        DiffItem::Add(_, new) => (None, Some(&**new)),
-        DiffItem::Update { old: (_, old), new: (_, new) } => (Some(&**old), Some(&**new)),
-        DiffItem::Remove(_, old) => (Some(&**old), None),
-    })
 }
 
 /// Returns the events for a change of one node record. `None` means that the node does not exist in that state.

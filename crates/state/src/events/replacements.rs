@@ -1,8 +1,8 @@
 //! Events of replaced machines, derived by comparing two states.
 
-use super::changes::changed_values;
 use crate::auth::Auth;
 use crate::auth::admission::Admission;
+use crate::diff::changed_values;
 use crate::event::{Category, NewEvent};
 
 /// Returns an event for each completed replacement, and for each replaced machine that has returned. They are about the

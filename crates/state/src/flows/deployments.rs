@@ -16,6 +16,7 @@ use longshore_wire::task::TaskStatus;
 use longshore_wire::verdict::STABLE_RUN_MS;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::sync::LazyLock;
 
 /// A catch-up is a task's switch to a specification whose rollout it missed. A crash counts as a failed catch-up if it
 /// is reported within this time of the switch, plus any `min_ready` that is set, and before a stable run.
@@ -135,7 +136,11 @@ impl Task {
 
     /// The progress of the change to the task's desired specification, while the worker reports it as unfinished.
     pub fn change(&self) -> Option<&Change> {
-        self.status_since_attempt()?.deployment.as_ref()?.change.as_ref()
+        static STAGED: LazyLock<Change> = LazyLock::new(|| Change { phase: Phase::Staged, ..Change::default() });
+        let change = self.status_since_attempt()?.deployment.as_ref()?.change.as_ref()?;
+        // A worker refuses to prepare the snapshot's version on newer data. Nobody has asked for that, so nothing has failed.
+        let is_unasked = || self.is_kept() && self.waits_for_wave() && self.version < self.running_version();
+        Some(if change.phase == Phase::PrepareFailed && is_unasked() { &STAGED } else { change })
     }
 
     /// The phase of [`Task::change`].

@@ -7,7 +7,7 @@ use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::app::{Flow, check_name};
 use longshore_wire::deployment::Window;
-use longshore_wire::level::{DURABLE_WORKERS, TASK_CONFIG};
+use longshore_wire::level::{DURABLE_WORKERS, KEPT_TASKS, TASK_CONFIG};
 use longshore_wire::{Code, Failure, NodeId};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -124,7 +124,16 @@ impl Flows {
         desired_state: DesiredInstanceState,
     ) -> Outcome {
         if self.instances.find(name)?.desired_state == desired_state {
-            return Ok(Reply::Done);
+            // After a restore, the command also applies to the tasks that have been started or resumed since the snapshot.
+            let may_differ = self.level() >= KEPT_TASKS && self.nodes().lost_history().is_some();
+            match desired_state {
+                DesiredInstanceState::Paused if may_differ => {}
+                DesiredInstanceState::Stopped if may_differ => {
+                    self.outdate_plans(ctx, name);
+                    return Ok(Reply::Done);
+                }
+                _ => return Ok(Reply::Done),
+            }
         }
         let mut instance = Instance { desired_state, ..self.instances.find_active(name)?.clone() };
         if desired_state == DesiredInstanceState::Stopped {

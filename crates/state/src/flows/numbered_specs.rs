@@ -194,7 +194,8 @@ impl Specs<'_> {
 
     /// Like [`Self::process_differs`], at the site of one worker.
     pub(crate) fn process_differs_on(self, instance: &Instance, worker: NodeId, from: u32, to: u32) -> bool {
-        let site = |number| self.site_dirs.digest(instance, instance.specification(number).version, worker);
+        let task = self.tasks.at(&instance.name, worker);
+        let site = |number| self.site_dirs.digest(instance, instance.specification(number).version, worker, task);
         self.shared_workload_differs(instance, from, to) || site(from) != site(to)
     }
 

@@ -72,11 +72,15 @@ impl Flows {
         }
         let of_stopped =
             self.instances.iter().flat_map(|instance| instance.stopped_tasks.values()).map(|task| &task.secrets);
+        let rollouts = self.instances.iter().filter_map(|instance| instance.secret_rollout.as_ref());
+        let of_ended =
+            rollouts.flat_map(|last| last.ended.values().filter(|ended| ended.was_waiting || last.is_unproven()));
         let in_use = self
             .tasks
             .iter()
             .map(|task| &task.secrets.previous)
             .chain(of_stopped)
+            .chain(of_ended.map(|ended| &ended.secrets))
             .flat_map(|it| it.values().copied())
             .collect();
         let mut withdrawals = Vec::new();

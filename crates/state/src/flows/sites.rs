@@ -4,6 +4,7 @@ use crate::event::list_names;
 use crate::flows::Flows;
 use crate::flows::record::Instance;
 use crate::flows::tables::Apps;
+use crate::flows::tasks::Task;
 use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use longshore_wire::NodeId;
@@ -28,9 +29,18 @@ impl<'a> SiteDirs<'a> {
     }
 
     /// See [`TaskSpec::site_digest`](longshore_wire::task::TaskSpec::site_digest).
-    pub(crate) fn digest(self, instance: &Instance, version: u32, worker: NodeId) -> Option<String> {
+    pub(crate) fn digest(
+        self,
+        instance: &Instance,
+        version: u32,
+        worker: NodeId,
+        task: Option<&Task>,
+    ) -> Option<String> {
         let (app, flow) = self.apps.flow_of(instance, version)?;
-        let Ok(dir) = resolve(&flow.settings.site_pattern()?, self.nodes.node(worker)?) else {
+        let (pattern, node) = flow.settings.site_pattern().zip(self.nodes.node(worker))?;
+        // Until its wave, the task has the files of its previous labels.
+        let labels = node.platform.merged(&task.map_or_else(|| node.merged_labels(), |task| task.labels_on(node)), &[]);
+        let Ok(dir) = pattern.resolve(&node.name, |name| labels.get(name).flatten()) else {
             // The worker still runs the files of its earlier label, which any version may change.
             return Some(app.digest.to_string());
         };

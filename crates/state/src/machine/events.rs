@@ -66,7 +66,7 @@ impl State {
         }
         self.flows.refresh_data_sources(ctx, &before);
         let tasks = self.flows.tasks.by_instance.clone();
-        let changed_tasks = Vec::from_iter(changes::changed_values(&before.tasks.by_instance, &tasks));
+        let changed_tasks = Vec::from_iter(crate::diff::changed_values(&before.tasks.by_instance, &tasks));
         self.track_outboxes(ctx, &before, &changed_tasks);
         self.track_incidents(ctx, &before, command, &changed_tasks);
         self.track_sites(ctx, &before, &changed_tasks);

@@ -1,8 +1,8 @@
 //! Records the incidents that commands cause or reveal.
 
 use crate::command::Command;
+use crate::diff::Changed;
 use crate::event::{AUDIT_DROPPED_KIND, CLUSTER_ACTOR, Category, NewEvent};
-use crate::events::changes::Changed;
 use crate::flows::Flows;
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
@@ -81,20 +81,21 @@ impl State {
             }
         }
         for &(old, new) in changed_tasks {
+            // A task that is adopted after a restore has a status from the start.
+            if let Some(new) = new
+                && let Some(contents) = new.data_contents()
+                && old.and_then(Task::data_contents) != Some(contents)
+                && self.flows.data_recorder().update_known_data(new, contents)
+            {
+                let text = "started with an empty data directory, although it had data before";
+                self.record_task_loss(ctx, before, DATA_LOST, (&new.instance, new.node), text);
+            }
             let Some(old) = old else {
                 new.into_iter().for_each(|task| self.track_moved_task(ctx, before, task));
                 continue;
             };
             if let Some(text) = self.describe_lost_run(old, new) {
                 self.record_task_loss(ctx, before, RUN_LOST, (&old.instance, old.node), text);
-            }
-            if let Some(new) = new
-                && let Some(contents) = new.data_contents()
-                && old.data_contents() != Some(contents)
-                && self.flows.data_recorder().update_known_data(new, contents)
-            {
-                let text = "started with an empty data directory, although it had data before";
-                self.record_task_loss(ctx, before, DATA_LOST, (&new.instance, new.node), text);
             }
             if let Some(new) = new.filter(|new| new.reported_data_note() != old.reported_data_note()) {
                 self.track_data_note(ctx, before, new);

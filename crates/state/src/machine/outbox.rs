@@ -1,7 +1,7 @@
 //! Outbox commands and their events. They span tasks, which give the right to deliver, and topics.
 
+use crate::diff::Changed;
 use crate::event::{CLUSTER_ACTOR, Category, NewEvent};
-use crate::events::changes::Changed;
 use crate::flows::Flows;
 use crate::flows::rights::is_plain_topic;
 use crate::flows::tasks::Task;

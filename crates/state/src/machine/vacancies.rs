@@ -1,6 +1,6 @@
 //! Follows what a command has done to the sites of instances.
 
-use crate::events::changes::{Changed, changed_values};
+use crate::diff::{Changed, changed_values};
 use crate::flows::Flows;
 use crate::flows::tasks::Task;
 use crate::flows::vacancies::Selectable;

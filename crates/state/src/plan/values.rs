@@ -100,7 +100,7 @@ impl State {
         let mut placed = self.flows.placed_tasks(instance);
         placed.find(|(task, _)| resolver.awaits_secrets(task) && !verdicts.fails_with_values(task))?;
         Some(format!(
-            "task {task} on '{}' {}. To continue, correct its value, or repair or stop it and repeat this command",
+            "task {task} on '{}' {}. To continue, correct its value, or repair or stop it and set that value again",
             self.nodes().node_name(worker),
             Halt::REASON
         ))

@@ -117,9 +117,9 @@ pub(crate) fn unused_options(flows: &Flows, before: &Instance, after: &Instance)
         unused.push((after.window.is_some() && !rollout.now, "--window", unbound));
     }
     if after.running_secret_rollout().is_some_and(|secrets| is_new(&&secrets.rollout)) {
-        unused.push((stored.auto_rollback == Some(true), "--auto-rollback", "secrets"));
-        unused.push((stored.canary.is_some(), "--canary", "secrets"));
-        unused.push((after.window.is_some(), "--window", "secrets"));
+        unused.push((stored.auto_rollback == Some(true), "--auto-rollback", "secrets and labels"));
+        unused.push((stored.canary.is_some(), "--canary", "secrets and labels"));
+        unused.push((after.window.is_some(), "--window", "secrets and labels"));
     }
     let unused = unused.into_iter().filter(|(is_stored, ..)| *is_stored);
     unused

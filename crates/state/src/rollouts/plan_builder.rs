@@ -341,7 +341,7 @@ impl PlanBuilder {
         let (Some(failed), current) = (&instance.rollout, instance.spec()) else { return Ok(()) };
         let mut rolls_back =
             (failed.options.auto_rollback || is_stranded(&self.state, &instance)) && failed.spec() != current;
-        if rolls_back && let Err(refusal) = self.state.flows.check_keeps_adopted(&instance, current) {
+        if rolls_back && let Err(refusal) = self.state.flows.check_rollback(&instance, current) {
             let reason = format!("{}; {}", failed.reason.as_deref().unwrap_or_default(), refusal.message);
             self.push(Step::SetReason(RolloutSubject::Spec, reason, failed.failed_task.clone()))?;
             rolls_back = false;

@@ -186,7 +186,7 @@ fn roll_back(builder: &mut PlanBuilder, options: UpgradeOptions) -> Result<(), F
     let Some(to) = instance.rollback_spec() else {
         return Err(conflict(format!("the instance '{name}' has no previous version; {advice}")));
     };
-    builder.state.flows.check_keeps_adopted(&instance, to)?;
+    builder.state.flows.check_rollback(&instance, to)?;
     mark_rolled_back(builder, &|number, _| number != to)?;
     builder.choose(to)?;
     if instance.running_rollout().is_none_or(|running| running.spec() != to || !running.is_rollback) {
@@ -356,12 +356,12 @@ pub(super) fn is_long_running(flows: &Flows, instance: &Instance) -> bool {
 
 /// Refuses a change that names no version, but would take tasks away from that of a failed rollout or a lost one.
 fn check_keeps_version(flows: &Flows, instance: &Instance, desired: &Specification) -> Result<(), Failure> {
-    if let Some(task) = flows.catch_ups().kept_tasks(instance).find(|task| task.running_version() != desired.version) {
+    let names_args = desired.args != instance.base_spec().args;
+    let would_revert = |task: &&Task| task.running_version() != desired.version || !names_args;
+    if let Some(task) = flows.catch_ups().kept_tasks(instance).find(would_revert) {
         return Err(conflict(format!(
-            "this change would start version {} on the data of version {}, which task {} has run since before the restore; name the version that you want with `--app-version`, or apply your file",
-            desired.version,
-            task.running_version(),
-            task.id
+            "this change would give task {} the snapshot's version {} and arguments, in place of what it has run since before the restore; name the version that you want with `--app-version`, or apply your file",
+            task.id, desired.version
         )));
     }
     let mut started = flows.specs().started(instance);

@@ -24,6 +24,7 @@ use crate::gate::{Availability, Gate};
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::timers::Timers;
+use longshore_wire::NodeId;
 use longshore_wire::deployment::{MIN_READY_TIME_MS, Phase};
 use longshore_wire::verdict::Verdict;
 use std::cell::OnceCell;
@@ -44,6 +45,10 @@ pub(super) struct RolloutView<'a> {
     /// Whether an adoption that an earlier rollout has released is still in progress.
     has_earlier_adoption: OnceCell<bool>,
     halt: OnceCell<Option<Halt>>,
+    /// Whether any task still has a value that was revoked or removed.
+    has_erased: OnceCell<bool>,
+    /// The workers of up to two tasks that try values outside a wave.
+    open_trials: OnceCell<Vec<NodeId>>,
     /// The target specification.
     pub(super) to: u32,
     placement: OnceCell<Option<TargetPlacement<'a>>>,
@@ -87,6 +92,8 @@ impl<'a> RolloutView<'a> {
             has_stragglers: OnceCell::new(),
             has_earlier_adoption: OnceCell::new(),
             halt: OnceCell::new(),
+            has_erased: OnceCell::new(),
+            open_trials: OnceCell::new(),
             to,
             placement: OnceCell::new(),
         }

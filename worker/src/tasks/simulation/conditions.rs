@@ -5,7 +5,7 @@ use super::app::TILL;
 use super::coverage::Invariant;
 use super::world::World;
 use crate::tasks::TaskSummary;
-use longshore_wire::condition::{Condition, OutageCause};
+use longshore_wire::condition::OutageCause;
 
 /// Checks the latest step. Panics if it has violated the invariant.
 pub(super) fn check(world: &World) {
@@ -21,16 +21,20 @@ pub(super) fn check(world: &World) {
         }
         let node_state = state.nodes().node(node).map(|node| state.nodes().node_state(node));
         let (view, in_cluster) = state.flows().condition(record, node_state, (now_ms, 0));
-        let [in_cluster, on_site] = [in_cluster, summary.condition(now_ms)].map(|condition| outline(&condition));
+        let [in_cluster, on_site] = [in_cluster, summary.condition(now_ms)].map(|it| Some(it.outage()?.cause));
+        // A matter of time can hide a service that is down, but nothing else.
+        let ignores_services = [in_cluster, on_site].into_iter().flatten().any(is_matter_of_time);
+        let outline = |cause: Option<OutageCause>| {
+            cause.filter(|it| !(is_matter_of_time(*it) || (ignores_services && *it == OutageCause::ServiceDown)))
+        };
         if view.state == summary.status.state {
             world.coverage.reach(Invariant::WorkerAndClusterAgree);
-            assert_eq!(in_cluster, on_site, "the cluster and site {site} disagree");
+            assert_eq!(outline(in_cluster), outline(on_site), "the cluster and site {site} disagree");
         }
     }
 }
 
-/// Returns why a task is down, unless that is a matter of time: only the cluster knows a rollout's deadline.
-fn outline(condition: &Condition) -> Option<OutageCause> {
-    let cause = condition.outage()?.cause;
-    (!matches!(cause, OutageCause::Waiting | OutageCause::NotReady | OutageCause::Restarting)).then_some(cause)
+/// Only the cluster knows a rollout's deadline.
+fn is_matter_of_time(cause: OutageCause) -> bool {
+    matches!(cause, OutageCause::Waiting | OutageCause::NotReady | OutageCause::Restarting)
 }

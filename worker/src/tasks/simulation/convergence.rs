@@ -175,7 +175,11 @@ fn dead_task_is_not_shown_as_fine(task: &Placed) {
 /// After a complete rollout, a task runs its target, or the cluster says why not.
 fn missed_version_is_explained(task: &Placed) {
     let is_complete = task.instance.rollout.as_ref().is_none_or(|rollout| rollout.state == RolloutState::Complete);
-    if is_complete && task.record.running_version() != task.instance.version {
+    // A process that ended in a lost history runs no version, and a worker before 0.6.0 does not call that a failure.
+    let has_ended_before_restore = task.record.is_done()
+        && task.world.state().nodes().is_lost_revision(task.actual.machine.spec().revision)
+        && !task.world.has_all_protections(task.host.site);
+    if is_complete && task.record.running_version() != task.instance.version && !has_ended_before_restore {
         task.world.coverage.reach(Invariant::MissedVersionIsExplained);
         let awaits_end_of_run = task.instance.name == REPORT
             && task.actual.process.is_some()
@@ -203,7 +207,13 @@ fn secrets_are_newest_unless_held_back(task: &Placed) {
     let Some(name) = task.outdated_secrets().next() else { return };
     let instance = task.instance;
     let last = instance.secret_rollout.as_ref().map(|last| &last.rollout);
-    let has_failed = last.is_some_and(holds_values_back);
+    // A revocation may have followed the rollout that failed.
+    let is_wrong = |site: &super::site::Site| {
+        site.task(&instance.name).is_some_and(|other| {
+            task.world.app.has_wrong_value(other.machine.spec()) || other.is_failing(site.host.now)
+        })
+    };
+    let has_failed = last.is_some_and(holds_values_back) || task.world.sites.iter().any(is_wrong);
     let newest = &task.world.app.values[&task.newest_value(name).unwrap()];
     let was_rolled_back = newest.rolled_back_on.contains(instance.name.as_str());
     let active = task.actual.machine.spec();

@@ -25,13 +25,13 @@ pub(super) fn settle(world: &mut World) {
     let mut was_settled = false;
     loop {
         world.run_for(SETTLE_INTERVAL_MS);
-        let is_settled = !is_rolling_out(world)
-            && world.sites.iter().all(|site| is_settled(world, site) && !awaits_reboot(world, site));
+        let busy = world.sites.iter().position(|site| !is_settled(world, site) || awaits_reboot(world, site));
+        let is_settled = !is_rolling_out(world) && busy.is_none();
         if is_settled && was_settled {
             return world.coverage.reach(Invariant::EveryOperationEnds);
         }
         was_settled = is_settled;
-        assert!(world.now < deadline, "the cluster does not settle");
+        assert!(world.now < deadline, "the cluster does not settle; the first busy site is {busy:?}");
     }
 }
 
@@ -51,7 +51,9 @@ fn is_settled(world: &World, site: &Site) -> bool {
                     && !is_held_back(world, record)
             }
             Phase::Downloading => {
-                !world.coverage.excludes(Exclusion::LostByRestore, !world.versions().contains(&record.version))
+                let is_lost = |version| !world.versions().contains(&version);
+                let is_lost = is_lost(record.version) || is_lost(actual.machine.spec().version);
+                !world.coverage.excludes(Exclusion::LostByRestore, is_lost)
             }
             Phase::Preparing | Phase::Switching => true,
             _ => false,
@@ -92,7 +94,12 @@ fn awaits_reboot(world: &World, site: &Site) -> bool {
     let lacks_secret = |task: &super::task::Task| {
         task.process.is_some() && task.machine.spec().secrets.values().any(|version| *version == NO_SECRET_VALUE)
     };
-    let must_wait = has_broken_neighbour(world, site.host.site) || site.tasks.values().any(lacks_secret);
+    let has_broken_report = |other: &Site| {
+        other.host.site != site.host.site && other.task(REPORT).is_some_and(|it| it.is_failing(other.host.now))
+    };
+    let must_wait = has_broken_neighbour(world, site.host.site)
+        || world.sites.iter().any(has_broken_report)
+        || site.tasks.values().any(lacks_secret);
     !site.is_online() || has_started || (!due.is_empty() && !must_wait)
 }
 

@@ -161,6 +161,10 @@ impl Process {
 }
 
 impl Task {
+    pub(super) fn is_failing(&self, now: u64) -> bool {
+        self.machine.status(now).deployment.and_then(|reported| reported.verdict).is_some_and(|it| it.is_failing())
+    }
+
     pub(super) fn new(machine: TaskMachine) -> Self {
         Self {
             restart_revision: 0,

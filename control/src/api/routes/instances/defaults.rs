@@ -39,8 +39,8 @@ pub(super) fn describe_start(before: &State, after: &State, spec: &InstanceSpec)
     let workers = Vec::from_iter(after.flows().tasks().of_instance(name).map(|task| task.node));
     // A real start has no tasks yet.
     if !workers.is_empty() {
-        let version = instance.version;
-        warnings.extend(after.flows().site_warnings(instance, (before.flows(), version), version, &workers));
+        // There is no version 0, so every warning is new.
+        warnings.extend(after.flows().site_warnings(instance, (before.flows(), 0), instance.version, &workers));
     }
     if let Some(rollout) =
         instance.rollout.as_ref().filter(|it| it.state == RolloutState::Running && it.spec() != instance.spec())

@@ -5,15 +5,15 @@
 
 use crate::flows::Flows;
 use crate::flows::options::StartFlags;
-use crate::flows::record::DesiredInstanceState;
+use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::restore::reports::RestoredTasks;
 use crate::flows::rollout::RolloutSubject;
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
-use longshore_wire::NodeId;
 use longshore_wire::deployment::WaveWait;
 use longshore_wire::level::KEPT_TASKS;
 use longshore_wire::task::{DesiredNodeState, TaskState, TaskStatus};
+use longshore_wire::{Code, Failure, NodeId};
 
 impl<'a> RestoredTasks<'a> {
     /// Whether a status is from between the snapshot and the restore, and its process can stay.
@@ -44,6 +44,22 @@ impl<'a> RestoredTasks<'a> {
 }
 
 impl Flows {
+    /// Refuses a rollback that would end an adopted project, or start a version of the snapshot on a kept task's data.
+    pub(crate) fn check_rollback(&self, instance: &Instance, to: u32) -> Result<(), Failure> {
+        let target = instance.specification(to);
+        let is_newer = |task: &&Task| task.is_kept() && task.should_run() && task.running_version() > target.version;
+        let newer = self.tasks.assigned(instance).find(is_newer);
+        let Some(task) = newer.filter(|_| !self.nodes().is_after_restore(target.chosen_revision)) else {
+            return self.check_keeps_adopted(instance, to);
+        };
+        let (name, version, lost) = (&instance.name, target.version, task.running_version());
+        let message = format!(
+            "going back would start version {version} on the data of version {lost}, which task {} has run since before the restore; apply the version that you want, or run `longshore flow upgrade {name} --to {version}`",
+            task.id
+        );
+        Err(Failure::new(Code::Conflict, message))
+    }
+
     /// Records the reported tasks that have changed since the snapshot, and the drain or pause that has ended for them.
     pub(crate) fn keep_tasks(&mut self, ctx: ApplyContext, worker: NodeId, reported: &[TaskStatus]) {
         for status in reported {
@@ -53,8 +69,14 @@ impl Flows {
             }
             let Some(mut task) = self.restored_tasks().task_to_keep(worker, status).cloned() else { continue };
             let name = task.instance.clone();
-            let was_resumed = task.state() == TaskState::Paused && status.state == TaskState::Running;
-            task.keep(status, self.next_revision(ctx));
+            // A pause or a restart since the restore is newer than the status.
+            let was_resumed = task.state() == TaskState::Paused
+                && status.state == TaskState::Running
+                && !self.nodes().is_after_restore(task.update);
+            let restart_revision = task.deployment.as_ref().map_or(task.revision, |record| record.restart_revision);
+            let restart = Some(restart_revision).filter(|revision| self.nodes().is_after_restore(*revision));
+            let restart = restart.filter(|_| task.status.is_some());
+            task.keep(status, self.next_revision(ctx), restart);
             self.tasks.insert(task);
             if was_resumed {
                 let _ = self.set_instance(ctx, &name, DesiredInstanceState::Running);
@@ -70,7 +92,7 @@ impl Flows {
 }
 
 impl Task {
-    fn keep(&mut self, status: &TaskStatus, revision: u64) {
+    fn keep(&mut self, status: &TaskStatus, revision: u64, restart_revision: Option<u64>) {
         let started_revision = status.started_revision();
         self.stop = None;
         self.turns.spec.take_if(|turn| turn.result.is_none());
@@ -79,7 +101,7 @@ impl Task {
         self.update = revision;
         let record = self.reissue(revision);
         record.attempt = revision;
-        record.restart_revision = started_revision;
+        record.restart_revision = restart_revision.unwrap_or(started_revision);
         record.wave_wait = WaveWait::Always;
         record.is_kept = true;
     }

@@ -27,6 +27,9 @@ impl Flows {
             let is_unmanaged =
                 !is_active && self.level() >= KEPT_TASKS && self.restored_tasks().is_unmanaged(worker, status);
             if let Some(lost) = self.nodes_mut().lost_history_mut() {
+                // One key stands for all the sites of an instance that the snapshot lacks.
+                let is_unmanaged =
+                    is_unmanaged || lost.newest.get(key).is_some_and(|run| run.is_unmanaged && !is_active);
                 let run = LastRun { revision: status.revision, unplaced: (!is_active).then_some(worker), is_unmanaged };
                 lost.newest.insert(key.to_owned(), run);
             }

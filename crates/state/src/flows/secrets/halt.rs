@@ -10,8 +10,9 @@ use crate::flows::verdict::Verdicts;
 use longshore_wire::deployment::Phase;
 use longshore_wire::level::VALUE_WAVES;
 use longshore_wire::secret::split_declared;
+use longshore_wire::verdict::Verdict;
 use longshore_wire::{NodeId, TaskId};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 /// More tasks of an instance have failed with new values than `max_failures` allows, and have not recovered. Until they
 /// do, only they get further values.
@@ -24,7 +25,7 @@ pub(crate) struct Halt {
 
 impl Halt {
     /// Continues a sentence that starts with the task's name.
-    pub(crate) const REASON: &str = "still fails with new values, so the other tasks keep theirs";
+    pub(crate) const REASON: &str = "has failed with new values, so the other tasks keep theirs";
 }
 
 impl SecretRollout {
@@ -32,9 +33,37 @@ impl SecretRollout {
     pub(crate) fn holds_values_back(&self) -> bool {
         self.rollout.state == RolloutState::Failed || self.rollout.failures > self.rollout.options.max_failures
     }
+
+    pub(crate) fn is_unproven(&self) -> bool {
+        self.holds_values_back() || self.rollout.state == RolloutState::Running
+    }
+
+    /// The tasks that have ended while they were down with new values.
+    fn ended_failures(&self) -> impl Iterator<Item = (NodeId, &TaskId, &BTreeSet<String>)> {
+        self.ended
+            .iter()
+            .filter_map(|(worker, ended)| ended.failure.as_ref().map(|(task, names)| (*worker, task, names)))
+    }
+
+    /// Stops counting the ended tasks whose values an operator has changed or repeated.
+    pub(super) fn forget_failures(&mut self, is_named: impl Fn(&String) -> bool) {
+        let named = self.ended_failures().filter(|(.., names)| names.iter().any(&is_named));
+        for worker in Vec::from_iter(named.map(|(worker, ..)| worker)) {
+            self.ended.entry(worker).or_default().failure = None;
+        }
+    }
 }
 
 impl Verdicts<'_> {
+    /// Whether a wave has given a working task new values, with which it has neither worked nor failed yet.
+    pub(crate) fn is_trying_values(self, task: &Task) -> bool {
+        let is_changing = || task.deployment_status().is_some_and(|reported| reported.secrets_change.is_some());
+        matches!(task.turns.secrets, Some(Turn { baseline: Baseline::Working, result: None, .. }))
+            && task.should_run()
+            && (task.has_secrets_in_transit() || is_changing() || self.of(task) == Verdict::Pending)
+            && !self.fails_with_values(task)
+    }
+
     /// Whether a task worked until a wave gave it new secret values or labels, and has not worked with any since.
     pub(crate) fn fails_with_values(self, task: &Task) -> bool {
         let Some(Turn { baseline: Baseline::Working, result, recovered_ms: None, .. }) = task.turns.secrets else {
@@ -58,18 +87,19 @@ impl SecretResolver<'_> {
         if self.nodes.level() < VALUE_WAVES {
             return None;
         }
-        let mut failing = self.tasks.assigned(instance).filter(|task| verdicts.fails_with_values(task));
-        let task = failing.nth(last.rollout.options.max_failures)?;
-        Some(Halt { task: task.id.clone(), worker: task.node })
+        let failing = self.tasks.assigned(instance).filter(|task| verdicts.fails_with_values(task));
+        let ended = last.ended_failures().map(|(worker, task, _)| (worker, task));
+        let mut all = failing.map(|task| (task.node, &task.id)).chain(ended);
+        all.nth(last.rollout.options.max_failures).map(|(worker, task)| Halt { task: task.clone(), worker })
     }
 
     /// Gives a new task the values from before those that have failed on other tasks.
     pub(crate) fn withhold_failed_values(self, instance: &Instance, task: &mut Task) {
         let Some((last, node)) = instance.secret_rollout.as_ref().zip(self.nodes.node(task.node)) else { return };
-        let is_unproven = last.holds_values_back() || last.rollout.state == RolloutState::Running;
         let ended = last.ended.get(&task.node);
+        let was_waiting = ended.is_some_and(|ended| ended.was_waiting);
         if self.gets_labels_in_waves(task.node)
-            && is_unproven
+            && (last.is_unproven() || was_waiting)
             && let Some(EndedValues { labels, .. }) = ended
         {
             let (current, usage) = (node.merged_labels(), self.label_use(task));
@@ -80,7 +110,8 @@ impl SecretResolver<'_> {
             task.secrets.previous_labels.clone_from(labels);
             task.secrets.previous_labels.retain(|name, text| usage.includes(name) && current.item(name) != text);
         }
-        if self.nodes.level() < VALUE_WAVES || last.kind == SecretRolloutKind::Rollback || !last.holds_values_back() {
+        let is_held = last.holds_values_back() || (was_waiting && last.rollout.state == RolloutState::Complete);
+        if self.nodes.level() < VALUE_WAVES || last.kind == SecretRolloutKind::Rollback || !is_held {
             return;
         }
         for declared in self.apps.declared_secrets(instance, task.version) {
@@ -102,11 +133,15 @@ impl Flows {
     /// Remembers the values of a task that is ending while newer ones are unproven, for the next task on its worker.
     pub(crate) fn retain_values(&mut self, name: &str, worker: NodeId) {
         let last = self.instances.get(name).and_then(|instance| instance.secret_rollout.as_ref());
-        let is_unproven = last.is_some_and(|it| it.holds_values_back() || it.rollout.state == RolloutState::Running);
-        let Some(task) = self.tasks.at(name, worker).filter(|_| is_unproven && self.level() >= VALUE_WAVES) else {
+        let Some((last, task)) = last.zip(self.tasks.at(name, worker)).filter(|_| self.level() >= VALUE_WAVES) else {
             return;
         };
-        let mut ended = EndedValues { labels: task.secrets.previous_labels.clone(), ..EndedValues::default() };
+        let was_waiting = task.secrets.has_previous();
+        if !last.is_unproven() && !was_waiting && !last.ended.contains_key(&worker) {
+            return;
+        }
+        let labels = task.secrets.previous_labels.clone();
+        let mut ended = EndedValues { labels, was_waiting, ..EndedValues::default() };
         // A worker that cannot start a task with its new labels has kept the previous ones.
         let reported = task.deployment_status().and_then(|reported| reported.labels.as_ref());
         if let Some((reported, sent)) = reported.zip(self.resolver().task_labels(task)) {
@@ -119,9 +154,13 @@ impl Flows {
         if !has_failed {
             ended.secrets = self.resolver().secret_versions(task);
         }
+        let was_broken = |turn: Turn| turn.baseline == Baseline::Working && turn.result.is_some();
+        if has_failed && last.kind.adds() && task.turns.secrets.is_some_and(was_broken) {
+            ended.failure = Some((task.id.clone(), &last.secrets | &last.labels));
+        }
         self.instances.modify(name, |instance| {
             if let Some(last) = &mut instance.secret_rollout {
-                Arc::make_mut(&mut last.ended).insert(worker, ended);
+                last.ended.insert(worker, ended);
             }
         });
     }

@@ -3,7 +3,7 @@
 //! A task keeps each label that its templates read, and each secret value that its labels had selected, until its wave.
 
 use super::rollout::{HeldSecrets, SecretRolloutKind, ValueChange};
-use crate::events::changes::changed_values;
+use crate::diff::changed_values;
 use crate::flows::Flows;
 use crate::flows::record::Instance;
 use crate::flows::rollout::RolloutState;
@@ -72,12 +72,17 @@ impl SecretResolver<'_> {
     pub(super) fn keep_reported_labels(self, task: &Task, reported: &Labels, held: &mut HeldSecrets) {
         let Some((expected, node)) = self.task_labels(task).zip(self.nodes.node(task.node)) else { return };
         let (usage, current) = (self.label_use(task), node.merged_labels());
+        let last = self.instances.get(&task.instance).and_then(|instance| instance.secret_rollout.as_ref());
+        let is_set_since_restore = |name: &String| {
+            last.is_some_and(|last| last.labels.contains(name) && self.nodes.is_after_restore(last.rollout.revision))
+        };
         for name in expected.changed_items(reported).into_iter().filter(|name| usage.includes(name)) {
             let text = reported.item(&name).to_owned();
-            held.previous_labels.remove(&name);
+            // A label that an operator has set since the restore still gets its wave.
+            let is_awaited = held.previous_labels.remove(&name).is_some() && is_set_since_restore(&name);
             held.lost_labels.remove(&name);
             if current.item(&name) != text {
-                held.lost_labels.insert(name, text);
+                (if is_awaited { &mut held.previous_labels } else { &mut held.lost_labels }).insert(name, text);
             }
         }
     }

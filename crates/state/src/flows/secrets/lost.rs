@@ -4,8 +4,8 @@
 //! A task keeps such a value until the secret changes again, because the snapshot's value may have been revoked.
 
 use crate::flows::Flows;
-use crate::flows::secrets::HeldSecrets;
 use crate::flows::secrets::resolver::SecretResolver;
+use crate::flows::secrets::{HeldSecrets, SecretRolloutKind};
 use crate::flows::tasks::Task;
 use longshore_wire::NodeId;
 use longshore_wire::level::KEPT_TASKS;
@@ -31,6 +31,20 @@ impl<'a> SecretResolver<'a> {
         unlisted.filter_map(move |(declared, stored)| must_erase(declared, *stored).then_some(declared))
     }
 
+    /// Decides what becomes of a task's lost values when its secrets change. Such a value stays until a wave brings one
+    /// from after the restore. A revocation ends it at once.
+    pub(super) fn carry_lost_secrets(self, before: SecretResolver<'_>, task: &mut Task, kind: SecretRolloutKind) {
+        let has_waves = self.nodes.level() >= KEPT_TASKS;
+        for declared in Vec::from_iter(task.secrets.lost.keys().cloned()) {
+            let target = self.target_version(task, &declared);
+            if target != before.target_version(task, &declared) && (kind.erases() || !has_waves) {
+                task.secrets.lost.remove(&declared);
+            } else if !(has_waves && self.nodes.is_after_restore(target)) {
+                task.secrets.previous.remove(&declared);
+            }
+        }
+    }
+
     /// Returns the status's task and what it keeps, if it has secret versions or labels that a snapshot restore has lost,
     /// and that are not recorded yet. The status must predate the restore, or it could undo a later change.
     fn unrecorded_secrets(self, worker: NodeId, status: &TaskStatus) -> Option<(&'a Task, HeldSecrets)> {
@@ -48,6 +62,12 @@ impl<'a> SecretResolver<'a> {
                 if target < revisions.start && (revisions.contains(version) || is_known) {
                     held.lost.extend((*version != target).then(|| (declared.clone(), *version)));
                     held.previous.retain(|other, _| !is_known || other != declared);
+                } else if keeps_known_values
+                    && revisions.contains(version)
+                    && self.previous_secret(task, declared).is_some()
+                {
+                    // The secret was put again while the worker was away, and its wave has not come yet.
+                    held.lost.insert(declared.clone(), *version);
                 }
             }
         }
@@ -73,8 +93,10 @@ impl Flows {
 impl Task {
     /// Tells the operator to put a value again that only the task's worker has.
     pub fn lost_secret_reason(&self) -> Option<String> {
-        let declared = self.secrets.lost.keys().next()?;
+        let declared = self.secrets.lost.keys().find(|declared| !self.secrets.previous.contains_key(*declared))?;
         let (app, name) = split_declared(&self.app, declared);
-        Some(format!("it has a newer value than the restored cluster; run `longshore secret put {app}/{name}` again"))
+        Some(format!(
+            "it has another value than the restored cluster; run `longshore secret put {app}/{name}` again, with any `--where` that it had"
+        ))
     }
 }

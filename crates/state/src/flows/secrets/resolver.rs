@@ -13,6 +13,7 @@ use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use crate::secrets::{SecretName, SecretVersion, Secrets};
 use longshore_wire::deployment::{Deployment, NO_SECRET_VALUE};
+use longshore_wire::level::KEPT_TASKS;
 use longshore_wire::secret::split_declared;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, NodeId};
@@ -43,7 +44,12 @@ pub struct SecretResolver<'a> {
 impl SecretResolver<'_> {
     /// Whether a value that a task keeps until its wave has been revoked or removed.
     pub(crate) fn has_erased_secret(self, task: &Task) -> bool {
-        task.secrets.previous.keys().any(|declared| self.previous_secret(task, declared).is_none())
+        task.secrets.previous.keys().any(|declared| self.is_erased(task, declared))
+    }
+
+    pub(super) fn is_erased(self, task: &Task, declared: &str) -> bool {
+        let is_lost = self.nodes.level() >= KEPT_TASKS && task.secrets.lost.contains_key(declared);
+        !is_lost && self.previous_secret(task, declared).is_none()
     }
 }
 
@@ -141,7 +147,9 @@ impl<'a> SecretResolver<'a> {
             let is_last_changed =
                 instance.secret_rollout.as_ref().is_some_and(|last| last.secrets.contains(&format!("{app}/{name}")));
             let has_newest = match task.deployment_status().and_then(|reported| reported.secrets.get(declared)) {
-                _ if task.secrets.lost.get(declared).is_some_and(|kept| self.nodes.is_lost_revision(*kept)) => true,
+                _ if task.secrets.lost.get(declared).is_some_and(|kept| self.nodes.is_lost_revision(*kept)) => {
+                    !task.secrets.previous.contains_key(declared)
+                }
                 Some(version) => *version == newest.version,
                 None if is_in_transit && (newest.version > task.status.as_ref()?.revision || is_last_changed) => false,
                 None => self.current_secret(task, declared)?.version == newest.version,

@@ -12,12 +12,13 @@ use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::SecretName;
+use imbl::OrdMap;
 use longshore_wire::deployment::NO_SECRET_VALUE;
+use longshore_wire::level::KEPT_TASKS;
 use longshore_wire::task::TaskState;
-use longshore_wire::{Code, Failure, NodeId};
+use longshore_wire::{Code, Failure, NodeId, TaskId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 /// A rollout of secret values or labels to an instance's tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +35,7 @@ pub struct SecretRollout {
     pub labels: BTreeSet<String>,
     /// The values of each task that has ended since this rollout began, by its worker.
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
-    pub(crate) ended: Arc<BTreeMap<NodeId, EndedValues>>,
+    pub(crate) ended: OrdMap<NodeId, EndedValues>,
     /// For a rollout of labels alone: the rollout of secrets that was the last change before, which a rollback undoes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     earlier: Option<Box<Self>>,
@@ -48,6 +49,10 @@ pub(crate) type HeldLabels = BTreeMap<String, String>;
 pub(crate) struct EndedValues {
     /// The version of each secret, by declared name.
     pub(crate) secrets: BTreeMap<String, u64>,
+    /// Whether it was still waiting for newer values.
+    pub(crate) was_waiting: bool,
+    /// The task if it had failed, with the secrets and labels that had changed. It counts until a command names one.
+    pub(crate) failure: Option<(TaskId, BTreeSet<String>)>,
     /// The labels that differ from its worker's.
     pub(crate) labels: HeldLabels,
 }
@@ -102,7 +107,7 @@ impl SecretRollout {
             secrets,
             rollback_withdraws: withdraws,
             labels: BTreeSet::new(),
-            ended: Arc::default(),
+            ended: OrdMap::new(),
             earlier: None,
         }
     }
@@ -216,8 +221,11 @@ impl Flows {
     }
 
     /// Adds a change to the instance's running rollout, or starts one that takes over what the last one has left.
-    pub(super) fn roll_out_values(&mut self, ctx: ApplyContext, instance: Instance, change: ValueChange) {
+    pub(super) fn roll_out_values(&mut self, ctx: ApplyContext, mut instance: Instance, change: ValueChange) {
         let ValueChange { kind, mut secrets, mut labels, mut rollback_withdraws } = change;
+        if let Some(last) = &mut instance.secret_rollout {
+            last.forget_failures(|name| secrets.contains(name) || labels.contains(name));
+        }
         let name = instance.name.clone();
         let unfinished = instance.secret_rollout.clone().filter(|last| last.rollout.state != RolloutState::Complete);
         if let Some(last) = &unfinished {
@@ -300,8 +308,9 @@ impl Flows {
         let stored: BTreeSet<u64> = self.secrets.versions().map(|secret| secret.version).collect();
         instance.withdrawn_secrets.retain(|version| stored.contains(version));
         new.rollback_withdraws.retain(|version| stored.contains(version));
-        if let Some(last) = instance.secret_rollout.as_ref().filter(|last| last.holds_values_back()) {
-            new.ended = Arc::clone(&last.ended);
+        let is_halted = || self.resolver().halt(&instance, self.verdicts()).is_some();
+        if let Some(last) = instance.secret_rollout.as_ref().filter(|last| last.holds_values_back() || is_halted()) {
+            new.ended = last.ended.clone();
         }
         instance.secret_rollout = Some(new);
         if self.nodes().has_legacy_rollouts() {
@@ -328,13 +337,10 @@ impl Flows {
             task.secrets.previous = before.resolver().secret_versions(earlier);
             // A task may still be waiting to give up an erased value, which no longer resolves.
             task.secrets.previous.extend(earlier.secrets.previous.clone());
-            task.secrets.lost.retain(|declared, _| {
-                before.resolver().target_version(earlier, declared) == self.resolver().target_version(earlier, declared)
-            });
-            task.secrets.previous.retain(|declared, version| {
-                *version != self.resolver().target_version(earlier, declared)
-                    && !task.secrets.lost.contains_key(declared)
-            });
+            self.resolver().carry_lost_secrets(before.resolver(), &mut task, kind);
+            task.secrets
+                .previous
+                .retain(|declared, version| *version != self.resolver().target_version(earlier, declared));
             let was_missing = task.secrets.previous.iter().any(|(declared, version)| {
                 *version == NO_SECRET_VALUE
                     && self
@@ -385,6 +391,9 @@ impl Flows {
         task.secrets.previous_labels.clear();
         let relabelled = task.clone();
         task.secrets.previous.retain(|declared, _| self.resolver().is_withheld(&relabelled, declared));
+        if self.level() >= KEPT_TASKS {
+            task.secrets.lost.retain(|declared, _| !earlier.secrets.previous.contains_key(declared));
+        }
         if earlier.secrets.previous.is_empty() && earlier.secrets.has_previous() {
             task.update_secrets(revision);
         } else {
@@ -395,7 +404,7 @@ impl Flows {
     /// Replaces only the values that were revoked or removed.
     pub(crate) fn replace_erased_secrets(&self, task: &mut Task, revision: u64) {
         let earlier = task.clone();
-        task.secrets.previous.retain(|declared, _| self.resolver().previous_secret(&earlier, declared).is_some());
+        task.secrets.previous.retain(|declared, _| !self.resolver().is_erased(&earlier, declared));
         self.update_changed_secrets(task, revision);
     }
 

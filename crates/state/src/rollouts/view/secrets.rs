@@ -35,9 +35,11 @@ impl RolloutView<'_> {
     /// Whether a task gets no new values, apart from the replacements of erased ones.
     pub(in crate::rollouts) fn holds_values_back(&self, task: &Task) -> bool {
         let last = self.instance.secret_rollout.as_ref();
-        let has_failed =
-            self.state.level() >= VALUE_WAVES && last.is_some_and(|it| it.rollout.state == RolloutState::Failed);
-        (has_failed || self.halt().is_some()) && !self.state.flows.verdicts().fails_with_values(task)
+        let is_held = self.is_replacing_erased()
+            || self.awaits_other_trial(task)
+            || last.is_some_and(|it| it.rollout.state == RolloutState::Failed);
+        ((is_held && self.state.level() >= VALUE_WAVES) || self.halt().is_some())
+            && !self.state.flows.verdicts().fails_with_values(task)
     }
 
     /// See [`Input::halt`](crate::rollouts::planner::Input::halt). A revocation has done its work without those tasks.
@@ -91,6 +93,27 @@ impl RolloutView<'_> {
         flows.legacy().must_catch_up_secrets(self.instance, task, node)
             && !self.holds_values_back(task)
             && flows.catch_ups().halted_rollout(self.instance, RolloutSubject::Secrets).is_none()
+    }
+
+    /// A revocation stops at no failure, so it brings other values only once it has replaced the erased ones.
+    fn is_replacing_erased(&self) -> bool {
+        let flows = &self.state.flows;
+        let has_erased =
+            |(task, node): (&Task, &Node)| !node.is_disconnected() && flows.resolver().has_erased_secret(task);
+        self.is_revoking() && *self.has_erased.get_or_init(|| flows.placed_tasks(self.instance).any(has_erased))
+    }
+
+    /// Whether another task is still trying values, although a later command has taken it out of its wave.
+    fn awaits_other_trial(&self, task: &Task) -> bool {
+        let flows = &self.state.flows;
+        let is_outside_wave = |(other, node): &(&Task, &Node)| {
+            flows.verdicts().is_trying_values(other)
+                && !node.is_disconnected()
+                && (self.turn(other).is_none() || flows.resolver().awaits_secrets(other))
+        };
+        let find =
+            || flows.placed_tasks(self.instance).filter(is_outside_wave).map(|(_, node)| node.id).take(2).collect();
+        self.rollout.is_some() && self.open_trials.get_or_init(find).iter().any(|worker| *worker != task.node)
     }
 
     fn is_revoking(&self) -> bool {

@@ -56,11 +56,19 @@ fn failing_service_gives_its_verdict_to_a_task_that_keeps_running() {
         assert_eq!((site.course_and_restarts(), site.status().state), ((Some(course), count), TaskState::Running));
         assert!(site.status().message.unwrap().to_string().contains("'printer'"));
     }
-    site.deploy(in_window(project(2, 5)));
-    assert_eq!(site.phase(), Some(Phase::Staged), "a working service still waits for its window");
     site.machine = reload(&site.machine);
     site.report((Up, 0), (Up, 3));
     assert_eq!((site.course_and_restarts(), &site.starts[..]), ((Some(Course::Recovered), 3), &[1][..]));
+}
+
+#[test]
+fn a_change_waits_for_its_window_until_a_service_has_failed_for_good() {
+    let mut site = Site::running(project(1, 1));
+    site.report((Up, 0), (Failing, 1));
+    site.deploy(in_window(project(2, 5)));
+    assert_eq!(site.phase(), Some(Phase::Staged));
+    site.report((Up, 0), (Failed, 3));
+    assert_eq!(site.starts, [1, 2]);
 }
 
 #[test]
