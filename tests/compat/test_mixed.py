@@ -20,6 +20,9 @@ SECRETS_LEVEL, DEPLOYMENTS_LEVEL, COMPOSE_LEVEL, PROBLEMS_LEVEL = 6, 9, 10, 12
 SHAPES = recorded_shapes(release(OLD))
 PLACEMENTS = {"agent": "all", "solo": "one", "parts": "partitions:4"}
 SERVICE_LABEL = "label=com.docker.compose.service"
+SOCKET_STACK = """services:
+  till: {image: "box:1", init: true, command: sleep 900, volumes: ["${LONGSHORE_SOCKET}:/app.sock"]}
+"""
 STACK = """services:
   db: {image: "box:1", init: true, restart: always, command: "sh -c 'echo >>/db/rows; sleep 900'", volumes: [rows:/db]}
   web: {image: "box:1", init: true, restart: always, command: sleep 900, volumes: ["./page:/page:ro"]}
@@ -346,6 +349,29 @@ class Upgrades(unittest.TestCase):
             deploy("2", NEW)
             self.assertEqual(site.shell("for id in $(docker ps -q); do docker exec $id cat /page; done"), "22")
             cluster.text("flow stop stack --wait")
+
+    @unittest.skipUnless(
+        OLD_LEVEL >= COMPOSE_LEVEL and engine.IS_AVAILABLE, "needs Compose in both releases, and Docker"
+    )
+    def test_a_mounted_app_socket_outlasts_an_upgrade(self):
+        def has_current_socket():
+            sockets = cluster.dir.glob("w1/s/*/app.sock")
+            mounted = docker.shell("docker exec $(docker ps -q) stat -c %i /app.sock || true")
+            return mounted.strip() in [str(socket.stat().st_ino) for socket in sockets]
+
+        with engine.private_engine() as docker, Cluster(NEW) as cluster:
+            cluster.env["DOCKER_HOST"] = docker.host
+            cluster.start([OLD])
+            cluster.add("w1", OLD, settings={"worker.runtimes": ["exec", "compose"]})
+            cluster.wait_level(OLD_LEVEL)
+            (cluster.dir / "stack").mkdir()
+            (cluster.dir / "stack/compose.yaml").write_text(SOCKET_STACK)
+            cluster.text("app deploy stack")
+            cluster.text("flow start stack --wait")
+            self.assertTrue(has_current_socket())
+            cluster.nodes["w1"].restart(NEW)
+            cluster.wait_tasks("stack", "running")
+            wait_for("the container to have the new socket", has_current_socket)
 
     @unittest.skipUnless(
         OLD_LEVEL >= COMPOSE_LEVEL and engine.IS_AVAILABLE, "needs Compose in both releases, and Docker"

@@ -3,9 +3,11 @@
 //! Such a mount stays with the file that it was made for, and each worker process binds a new one. So the container
 //! gets a socket of the launcher, which outlasts the worker, and passes each connection on.
 
+use super::Project;
 use super::model::{Service, Text};
 use crate::socket::bind;
 use crate::tasks::process::launch_spec::LaunchSpec;
+use crate::tasks::runtimes::engine::Error;
 use crate::users::AppUser;
 use longshore_spawn::JoinSet;
 use serde_json::json;
@@ -67,4 +69,21 @@ pub(super) fn redirect_mounts(service: &mut Service, launch: &LaunchSpec) -> Opt
         }
     }
     input
+}
+
+impl Project {
+    /// Restarts the containers that mount the app socket itself, which a launcher before 0.9.0 has let them do. The engine
+    /// then mounts the socket that this worker process has bound.
+    pub(crate) async fn renew_socket_mounts(&self, app_socket: &Path) -> Result<(), Error> {
+        // A restart would repeat a scheduled run.
+        if self.is_scheduled || launcher_socket(app_socket).exists() {
+            return Ok(());
+        }
+        for container in self.containers().await? {
+            if container.state.pid > 0 && container.mounts.iter().any(|mount| mount.source == app_socket) {
+                self.restart_container(&container).await?;
+            }
+        }
+        Ok(())
+    }
 }

@@ -30,6 +30,8 @@ pub(super) struct ProjectDriver {
     has_adopted: bool,
     /// They outlast a run, as the containers' connections do. By port and service.
     relays: BTreeMap<(u16, String), JoinSet<()>>,
+    /// See [`Self::renew_socket_mounts`].
+    socket_renewal: JoinSet<()>,
     log: TaskLog,
     context: Arc<Context>,
 }
@@ -65,6 +67,7 @@ impl ProjectDriver {
         Self {
             has_adopted: record.as_ref().is_some_and(|record| record.project.has_adopted()),
             relays: BTreeMap::new(),
+            socket_renewal: JoinSet::new(),
             log,
             record,
             served: None,
@@ -77,6 +80,17 @@ impl ProjectDriver {
 
     pub(super) fn has_containers(&self) -> bool {
         self.record.as_ref().is_some_and(|record| record.has_containers)
+    }
+
+    /// Gives the containers of an adopted run the app socket that has just been bound.
+    pub(super) fn renew_socket_mounts(&mut self, plan: &RunPlan) {
+        let Some((project, socket)) = plan.project.clone().zip(plan.launch.path_in("LONGSHORE_SOCKET")) else { return };
+        let (socket, log) = (socket.to_owned(), self.log.clone());
+        self.socket_renewal.spawn(async move {
+            if let Err(error) = project.renew_socket_mounts(&socket).await {
+                log.write(format!("cannot give the project's containers the new app socket: {error}"));
+            }
+        });
     }
 
     pub(super) const fn abandon(&mut self) {

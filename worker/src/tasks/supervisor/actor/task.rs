@@ -115,8 +115,13 @@ impl Task {
         let (log_sender, log_lines) = mpsc::channel(LOG_QUEUE_CAPACITY);
         self.log_lines = Some(log_sender);
         if running {
-            self.render_fingerprint = self.context.guard(&task).read_plan().and_then(|plan| plan.rendered);
+            let plan = self.context.guard(&task).read_plan();
             self.reopen_socket();
+            // A restart would end a pause.
+            if let Some(plan) = plan.as_ref().filter(|_| self.socket.is_some() && !self.machine.spec().paused) {
+                self.project.renew_socket_mounts(plan);
+            }
+            self.render_fingerprint = plan.and_then(|plan| plan.rendered);
         } else {
             run.mark_guard_lost();
         }
