@@ -36,7 +36,10 @@ pub fn control_client(globals: &Globals) -> LocalBoxFuture<'_, anyhow::Result<Cl
                 token => token.ok().filter(|token| !token.is_empty()),
             },
         };
-        if token.is_some() && client.address().starts_with("unix:") {
+        // A worker's socket does need the token.
+        let socket = client.address().strip_prefix("unix://").and_then(|path| std::fs::canonicalize(path).ok());
+        let is_same = |link: std::path::PathBuf| link.canonicalize().ok() == socket;
+        if token.is_some() && socket.is_some() && crate::running::control_sockets().into_iter().any(is_same) {
             output::message(
                 "warning: the Unix socket ignores the token, so its scope and site do not limit this command; to apply them, give --api an http:// or https:// address",
             );

@@ -10,7 +10,7 @@ use longshore_wire::{Code, Failure, class};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy, copy_buf};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, copy, copy_buf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 const MAX_CONNECTIONS: usize = 32;
 /// How long a client may take to begin its first request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const FIRST_READ_BYTES: usize = 16 * 1024;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Listens on `api.sock` in the data directory, for the user that runs the worker.
@@ -45,25 +46,24 @@ async fn serve(listener: UnixListener, session: watch::Receiver<CurrentSession>)
 }
 
 async fn serve_client(mut client: UnixStream, session: watch::Receiver<CurrentSession>) {
-    // A client that is refused before it has sent its request would report a broken pipe, and not the reason.
-    if timeout(REQUEST_TIMEOUT, client.readable()).await.is_err() {
-        return;
-    }
+    // A client that is refused before it has sent its request would report a closed connection, and not the reason.
+    let mut first = vec![0; FIRST_READ_BYTES];
+    let Ok(Ok(length @ 1..)) = timeout(REQUEST_TIMEOUT, client.read(&mut first)).await else { return };
     let current = session.borrow().clone();
-    if let Err(failure) = relay(&mut client, current).await {
+    if let Err(failure) = relay(&mut client, &first[..length], current).await {
         // The client may have disconnected.
         let _ = refuse(&mut client, failure).await;
     }
 }
 
 /// Copies in both directions until the control node closes the connection. Fails only before any response.
-async fn relay(client: &mut UnixStream, session: CurrentSession) -> Result<(), Failure> {
+async fn relay(client: &mut UnixStream, first: &[u8], session: CurrentSession) -> Result<(), Failure> {
     let offline = |why| Failure::new(Code::Unavailable, format!("this worker has no link to the cluster: {why}"));
     let stream = session.map_err(offline)?.open(class::API, Vec::new()).await?;
-    let ((mut from_client, mut to_client), (from_cluster, mut to_cluster)) = (client.split(), tokio::io::split(stream));
+    let ((from_client, mut to_client), (from_cluster, mut to_cluster)) = (client.split(), tokio::io::split(stream));
     let requests = async {
         // An error here also ends the responses.
-        let _ = copy(&mut from_client, &mut to_cluster).await;
+        let _ = copy(&mut first.chain(from_client), &mut to_cluster).await;
         let _ = to_cluster.shutdown().await;
         std::future::pending().await
     };

@@ -17,7 +17,8 @@ pub(crate) fn is_requested(request: &Request) -> bool {
     let ranges = ranges.flat_map(|value| value.split(',')).filter_map(|range| range.split(';').next());
     let ranges = Vec::from_iter(ranges);
     let accepts = |media: &str| ranges.iter().any(|range| range.trim().eq_ignore_ascii_case(media));
-    let is_followed = || request.uri().query().is_some_and(|query| query.split('&').any(|it| it == "follow=true"));
+    let follows = |pair: &str| pair.split('=').next() == Some("follow") && !matches!(pair, "follow=false" | "follow=0");
+    let is_followed = || request.uri().query().is_some_and(|query| query.split('&').any(follows));
     accepts(JSON) && !["*/*", "application/*", NDJSON].into_iter().any(accepts) && !is_followed()
 }
 
@@ -71,7 +72,7 @@ mod tests {
             |path: &str, accept| is_requested(&Request::get(path).header(ACCEPT, accept).body(Body::empty()).unwrap());
         assert!(is_array("/?follow=false", "application/json"));
         assert!(is_array("/", "application/problem+json, Application/JSON; q=0.9"));
-        assert!(!is_array("/?after=1&follow=true", "application/json"));
+        assert!(!is_array("/?after=1&follow=true", "application/json") && !is_array("/?follow=1", "application/json"));
         for accept in ["*/*", "application/json, text/plain, */*", "application/x-ndjson,application/json"] {
             assert!(!is_array("/", accept), "{accept}");
         }

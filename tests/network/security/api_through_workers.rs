@@ -10,11 +10,11 @@ use std::os::unix::fs::PermissionsExt as _;
 #[test]
 fn a_worker_relays_the_api_only_if_allowed_and_only_with_a_token() {
     let mut single = SingleNode::start();
-    let mut ulm = worker(&single, "ulm", &single.wss_uri(), "");
+    let mut ulm = worker(&single, "ulm", &single.wss_uri(), "[worker]\nexec = \"any\"\n");
     ulm.start(&[]);
     wait_responsive(&single, "ulm");
     let dir = single.dir.path().to_owned();
-    for scope in ["read", "operate"] {
+    for scope in ["read", "admin"] {
         let created = single.cli().json(&["token", "create", scope, "--scope", scope]);
         fs::write(dir.join(scope), created["token"].as_str().unwrap()).unwrap();
     }
@@ -39,6 +39,17 @@ fn a_worker_relays_the_api_only_if_allowed_and_only_with_a_token() {
         assert_eq!(http::call(&socket, "GET", path, b"").unwrap().status, 401, "{path}");
     }
     assert!(!run("read", &["kv", "put", "k", "v"]).status.success());
-    assert!(run("operate", &["kv", "put", "k", "v"]).status.success());
-    single.control.wait_log(&["audit: a change", "operate via ulm"]);
+    let queued = run("admin", &["exec", "ulm", "--queue", "--", "true"]);
+    assert!(queued.status.success() && !stderr(&queued).contains("warning"), "{queued:?}");
+    single.control.wait_log(&["audit: a change", "who=admin via=\"ulm\""]);
+    wait_for("the history to name the worker", || {
+        let history = single.cli().text(&["events", "--kind", "api.request"]);
+        if history.contains("through worker 'ulm'") { Ok(()) } else { Err(history) }
+    });
+
+    single.control.kill();
+    wait_for("the worker to say that it is offline", || {
+        let message = stderr(&run("read", &["node", "list"]));
+        if message.contains("no link to the cluster") { Ok(()) } else { Err(message) }
+    });
 }

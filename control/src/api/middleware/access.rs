@@ -67,7 +67,7 @@ const ANONYMOUS_CALLER: &str = "probe";
 
 /// Appended to errors about a missing, invalid or insufficient token.
 const TOKEN_ADVICE: &str = "get a token from an admin (`longshore token create`) and pass it to the CLI with \
-    --token-file or LONGSHORE_TOKEN_FILE; on the node's own machine, the user that runs the node needs no token";
+    --token-file or LONGSHORE_TOKEN_FILE; on a control node, the user that runs it needs no token";
 /// Replaces [`TOKEN_ADVICE`] for the dashboard, whose user may have no terminal.
 const BROWSER_TOKEN_ADVICE: &str = "ask your administrator for a new token";
 
@@ -167,10 +167,9 @@ async fn run_or_reject<F: Future<Output = Response>>(
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
-    let via = request.extensions().get().map(|RelayedBy(worker)| format!(" via {worker}")).unwrap_or_default();
+    let via = request.extensions().get().map(|RelayedBy(worker)| worker.clone());
     match authorization {
-        Ok((mut caller, token, site)) => {
-            caller.push_str(&via);
+        Ok((caller, token, site)) => {
             request.extensions_mut().insert(CallerName(caller.clone()));
             request.extensions_mut().insert(token);
             request.extensions_mut().insert(site);
@@ -184,7 +183,7 @@ async fn run_or_reject<F: Future<Output = Response>>(
             if let Some((method, uri)) = logged_request {
                 let status = response.status().as_u16();
                 let path = uri.path();
-                tracing::info!(target: "longshore::audit", who = %caller, %method, path, status, "audit: a change");
+                tracing::info!(target: "longshore::audit", who = %caller, via, %method, path, status, "audit: a change");
             }
             if token.is_revocable() {
                 abort_on_invalidation(response, token.invalidated(context.group.clone()))
@@ -192,14 +191,13 @@ async fn run_or_reject<F: Future<Output = Response>>(
                 response
             }
         }
-        Err(Rejection { mut caller, failure }) => {
-            caller.push_str(&via);
+        Err(Rejection { caller, failure }) => {
             let status = failure.code.http_status();
             let reason = failure.message.as_str();
             let method = request.method();
             let path = request.uri().path();
             if REJECTION_LOG_LIMIT.allow() {
-                tracing::info!(target: "longshore::audit", who = caller, %method, path, status, why = reason, "audit: refused");
+                tracing::info!(target: "longshore::audit", who = caller, via, %method, path, status, why = reason, "audit: refused");
             }
             let mut response = Problem::from(failure).into_response();
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
