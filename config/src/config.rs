@@ -357,7 +357,7 @@ pub struct Timers {
     /// A session is considered lost after receiving nothing for this long.
     #[serde(with = "duration")]
     pub session_lost_after: Duration,
-    /// The timeout for each round trip of a connection attempt.
+    /// The longest round trip that a connection attempt waits for.
     #[serde(with = "duration")]
     pub connect_timeout: Duration,
     /// The initial reconnect backoff.
@@ -394,7 +394,7 @@ impl Default for Timers {
         Self {
             ping_every: millis(5000),
             session_lost_after: millis(10_000),
-            connect_timeout: millis(6000),
+            connect_timeout: millis(5000),
             reconnect_min: millis(200),
             reconnect_max: millis(10_000),
             heartbeat: millis(100),

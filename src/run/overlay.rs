@@ -33,7 +33,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// A trial lasts for this many connect timeouts at most. Nobody can reach the worker meanwhile.
-const TRIAL_CONNECT_TIMEOUTS: u32 = 6;
+const TRIAL_CONNECT_TIMEOUTS: u32 = 10;
 /// A file that a setting names may be a pipe, or on a mount that hangs.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -28,8 +28,8 @@ use std::time::Duration;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 
-/// Default timeout for one round trip. A line that a transfer has filled may need 5 s for it.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
+/// The default for the longest round trip, which a line reaches when a transfer has filled it.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a preferred direct connection may take before the proxy is tried in parallel. It covers TCP, TLS and the
 /// WebSocket between continents.
@@ -38,7 +38,7 @@ const DIRECT_HEAD_START: Duration = Duration::from_secs(1);
 /// Settings for outbound connections.
 #[derive(Debug, Clone)]
 pub struct DialOptions {
-    /// Timeout for each round trip of TCP, the proxy, TLS and the WebSocket.
+    /// The longest round trip that TCP, the proxy, TLS and the WebSocket each wait for.
     pub connect_timeout: Duration,
     /// How server certificates are verified.
     pub tls: ClientTls,
@@ -139,7 +139,8 @@ async fn dial_route(endpoint: &Endpoint, options: &DialOptions, proxy: Option<&P
     let stalled = async {
         loop {
             let (stage, round_trips) = *stages.borrow_and_update();
-            let after = options.connect_timeout * round_trips;
+            // A fifth more leaves the peer time to respond.
+            let after = options.connect_timeout * round_trips * 6 / 5;
             if tokio::time::timeout(after, stages.changed()).await.is_err() {
                 return DialError::Timeout { endpoint: endpoint.clone(), stage, after };
             }

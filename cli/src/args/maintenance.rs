@@ -35,7 +35,7 @@ pub struct Waves {
 #[command(group(ArgGroup::new("changes").args(["set", "unset"]).required(true).multiple(true)))]
 #[command(
     after_help = "Each worker restarts with the new settings while its tasks keep running, and reverts them unless \
-the cluster reaches it again within 30 seconds. They override its files; `node show` lists them."
+the cluster reaches it again within 50 seconds. They override its files; `node show` lists them."
 )]
 pub struct Configure {
     #[command(flatten)]

@@ -122,7 +122,7 @@ impl Connector {
             let Redirect { addresses, carrier } = self.known_controls.get().await;
             let (mut known, _) = self.safe_endpoints(&addresses, carrier).await;
             known.retain(|endpoint| !endpoints.iter().any(|tried| is_same_listener(tried, endpoint)));
-            match self.attach_through(known, &self.fail_fast_dial_options(), target).await {
+            match self.attach_through(known, &self.dial_options, target).await {
                 Ok(attached) => return Ok(attached),
                 Err(attach_errors) => errors.extend(attach_errors),
             }
