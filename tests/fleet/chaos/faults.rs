@@ -322,7 +322,8 @@ impl ChaosCluster {
         // A task that has changed since a restored snapshot is kept until an operator names a version.
         let problems = self.cli.get("/v1/problems")?;
         let is_kept = |problem: &serde_json::Value| problem["kind"] == "rollout_stalled" && problem["name"] == app;
-        if problems["problems"].as_array().unwrap().iter().any(is_kept) {
+        // A new task does not start the snapshot's version on newer data.
+        if problems["problems"].as_array().unwrap().iter().any(is_kept) || description.contains("has run on its data") {
             self.attempt(&["app", "deploy", &self.path(app), "--upgrade", "--detach"]);
         }
         if self.cli.get(&format!("/v1/instances/{app}"))?["upgrade"]["state"] == "failed" {

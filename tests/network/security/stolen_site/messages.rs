@@ -185,6 +185,7 @@ impl Stolen {
                 self.try_download(class).await
             }
             class::SERVICE | class::SERVICE_PROVIDERS => self.try_services(class).await,
+            class::API => assert!(self.open(class, &()).await.is_err()),
             class::TUNNEL => assert!(self.open(class, &self.their_node).await.is_err()),
             _ => panic!("no case for {class}"),
         }
