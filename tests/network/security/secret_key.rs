@@ -151,7 +151,7 @@ fn lost_version_whose_secret_was_erased_asks_to_be_applied_again() {
     apps::write(app.as_ref(), "shop", "#!/bin/sh\nwhile [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.2; done\n");
     let manifest = format!("{app}/app.toml");
     let base = fs::read_to_string(&manifest).unwrap();
-    // The first version cannot be prepared, so the second keeps running after the restore.
+    // The first version cannot be prepared, which is no failure while the restored cluster keeps the second.
     fs::write(&manifest, base.clone() + "env.DEVICE = '{{ labels.device }}'\n").unwrap();
     cli.text(&["app", "deploy", &app]);
     cli.text(&["flow", "start", "shop", "--name", "shop", "--on", "all", "--min-ready=1s"]);
@@ -162,7 +162,7 @@ fn lost_version_whose_secret_was_erased_asks_to_be_applied_again() {
     cli.text(&["app", "deploy", &app, "--upgrade"]);
 
     restore(&mut cluster, &snapshot);
-    wait_task(&cli, "shop", "worker-1", |task| task["version"] == 2 && task["change"]["phase"] == "prepare_failed");
+    wait_task(&cli, "shop", "worker-1", |task| task["version"] == 2 && task["change"]["phase"] == "due");
     put(&cli, &["shop/db"], "new");
     let task = wait_task(&cli, "shop", "worker-1", |task| task["reason"].to_string().contains("has no value"));
     assert!(task["reason"].to_string().contains("lost version 2, apply it again"), "{task}");
@@ -189,7 +189,7 @@ fn revoked_value_is_erased_although_a_restore_has_lost_the_version_that_declares
     cli.text(&["app", "deploy", &app, "--upgrade", "--min-ready=1s"]);
 
     restore(&mut cluster, &snapshot);
-    wait_task(&cli, "shop", "worker-1", |task| task["state"] == "running" && task["change_failure"].is_string());
+    wait_task(&cli, "shop", "worker-1", |task| task["state"] == "running" && task["change"]["phase"] == "due");
     let worker_dir = cluster.dir.path().join("worker-1");
     assert!(!files_with(&worker_dir, b"leaked-password").is_empty());
     put(&cli, &["shop/db", "--revoke"], "fresh-password");

@@ -136,11 +136,11 @@ impl Task {
 
     /// The progress of the change to the task's desired specification, while the worker reports it as unfinished.
     pub fn change(&self) -> Option<&Change> {
-        static STAGED: LazyLock<Change> = LazyLock::new(|| Change { phase: Phase::Staged, ..Change::default() });
+        static DUE: LazyLock<Change> = LazyLock::new(|| Change { phase: Phase::Due, ..Change::default() });
         let change = self.status_since_attempt()?.deployment.as_ref()?.change.as_ref()?;
         // A worker refuses to prepare the snapshot's version on newer data. Nobody has asked for that, so nothing has failed.
         let is_unasked = || self.is_kept() && self.waits_for_wave() && self.version < self.running_version();
-        Some(if change.phase == Phase::PrepareFailed && is_unasked() { &STAGED } else { change })
+        Some(if change.phase == Phase::PrepareFailed && is_unasked() { &DUE } else { change })
     }
 
     /// The phase of [`Task::change`].

@@ -17,8 +17,8 @@ use tokio::io::AsyncReadExt as _;
 
 /// The classes that a control node accepts from a worker, in the order in which they are tried.
 const ACCEPTED: &str = "attach report changes heartbeat lease claim_tick removed_apps removals own_secret kv topic outbox \
-    outbox.report event members blob.get file.get file.get.zstd file.get.delta service service.providers tunnel pace \
-    node_info service.addresses service.usage drain drain_status";
+    outbox.report event members blob.get file.get file.get.zstd file.get.delta service service.providers tunnel api \
+    pace node_info service.addresses service.usage drain drain_status";
 /// All others.
 const REFUSED: &str = "stream_limits labels labels.strict join order moved cut_off new_secret ticket fetch archive logs usage forward shell \
     restart_service projects import settings configure reboot_check reboot new_certificate kernel_boot \
