@@ -150,6 +150,7 @@ impl Task {
     }
 }
 
-fn has_same_values(one: &TaskSpec, other: &TaskSpec) -> bool {
-    (&one.secrets, &one.labels) == (&other.secrets, &other.labels)
+/// A specification without labels reads none, so those that a restored cluster sends change nothing for it.
+fn has_same_values(current: &TaskSpec, next: &TaskSpec) -> bool {
+    current.secrets == next.secrets && (current.labels.is_none() || current.labels == next.labels)
 }
