@@ -158,3 +158,18 @@ fn a_restore_leaves_a_till_its_newer_label() {
     wait_advice(false);
     assert_eq!(fleet.starts("till-w1"), ["19 db1 card1", "7 db1 card1", "7 db1 card2"]);
 }
+
+#[test]
+fn the_task_of_a_new_site_does_not_start_with_the_previous_sites_label() {
+    let fleet = Fleet::start(1, "");
+    wait_feature_level(&fleet.cli);
+    fleet.run("node label w1 site=ulm rack=1", 0);
+    fleet.deploy("db", "env.PASSWORD = '{{ labels.site }}-{{ labels.rack }}'");
+    fleet.run("flow start db --on 1 --per site --min-ready 1m", 0);
+    wait_task(&fleet.cli, "db", "w1", |task| task["state"] == "running");
+    fleet.run("node label w1 rack=2", 0);
+    fleet.expect_starts("db-w1", &["1 ulm-1", "1 ulm-2"]);
+    wait_task(&fleet.cli, "db", "w1", |task| task["state"] == "running");
+    fleet.run("node label w1 site=kiel", 0);
+    fleet.expect_starts("db-w1", &["1 ulm-1", "1 ulm-2", "1 kiel-2"]);
+}

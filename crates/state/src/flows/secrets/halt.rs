@@ -101,6 +101,8 @@ impl SecretResolver<'_> {
         if self.gets_labels_in_waves(task.node)
             && (last.is_unproven() || was_waiting)
             && let Some(EndedValues { labels, .. }) = ended
+            // A task of another group has that group's data, so it must not run with the labels of the earlier one.
+            && !task.group.pairs().any(|(name, _)| labels.get(&name).is_some_and(|text| text != task.group.item(&name)))
         {
             let (current, usage) = (node.merged_labels(), self.label_use(task));
             // Previous labels would admit the previous site's secret values, which a new task must not get.
