@@ -4,6 +4,7 @@ use crate::harness::changes::{Fleet, assert_mentions};
 use crate::harness::process::{stderr, wait_feature_level, wait_for};
 use crate::harness::secrets::{put, try_put, wait_task};
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 
 const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
 /// Records its values in the file `till-NODE`, and crashes if one of them is `wrong`.
@@ -165,6 +166,8 @@ fn the_task_of_a_new_site_does_not_start_with_the_previous_sites_label() {
     wait_feature_level(&fleet.cli);
     fleet.run("node label w1 site=ulm rack=1", 0);
     fleet.deploy("db", "env.PASSWORD = '{{ labels.site }}-{{ labels.rack }}'");
+    // Each site's task has a Unix user of its own.
+    std::fs::set_permissions(fleet.touch("db-w1"), PermissionsExt::from_mode(0o666)).unwrap();
     fleet.run("flow start db --on 1 --per site --min-ready 1m", 0);
     wait_task(&fleet.cli, "db", "w1", |task| task["state"] == "running");
     fleet.run("node label w1 rack=2", 0);
