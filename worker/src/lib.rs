@@ -26,6 +26,7 @@ mod download;
 mod error;
 mod fence;
 mod handlers;
+mod hot_file;
 mod link;
 mod local;
 mod log_index;

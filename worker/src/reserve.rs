@@ -118,7 +118,7 @@ fn may_be_padded(path: &Path) -> bool {
 }
 
 /// Whether a file occupies a spare from the disk reserve, which is recognized by its padded size.
-fn is_spare(path: &Path) -> bool {
+pub(crate) fn is_spare(path: &Path) -> bool {
     may_be_padded(path) && path.metadata().is_ok_and(|file| file.len() == SPARE_FILE_BYTES as u64)
 }
 

@@ -134,7 +134,10 @@ impl AppUsers {
         if run_as.is_none() {
             chown_root_files(data, user)?;
         }
-        lchown(data, Some(user.0), Some(user.0))?;
+        // Even a change to the same owner is written to the disk.
+        if !data.symlink_metadata().is_ok_and(|dir| (dir.uid(), dir.gid()) == (user.0, user.0)) {
+            lchown(data, Some(user.0), Some(user.0))?;
+        }
         if run_as.is_some() {
             fs::set_permissions(data, Permissions::from_mode(0o770))?;
         }

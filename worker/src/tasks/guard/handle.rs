@@ -7,7 +7,7 @@ use super::{
     GUARD_SUBCOMMAND, GuardStatus, GuardUpdate, PLAN_FILE, STATUS_FILE, WorkerMessage, cleaner, read_json,
     self_command, send_json,
 };
-use crate::data_dir::replace_file;
+use crate::hot_file;
 use crate::tasks::logs::LogWriter;
 use crate::tasks::process::clock::boot_ms;
 use crate::tasks::process::lifecycle::{DesiredState, RunOutcome};
@@ -71,7 +71,7 @@ impl LiveRun {
 impl GuardHandle {
     /// Removes the previous guard's status file, and returns the number of the next run. Blocks.
     pub(crate) fn prepare_next_run(&self) -> io::Result<u32> {
-        match crate::reserve::remove_file(&self.dir.join(STATUS_FILE)) {
+        match hot_file::remove(&self.dir.join(STATUS_FILE)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(read_json::<RunPlan>(&self.dir.join(PLAN_FILE)).map_or(1, |last| last.run.saturating_add(1))),
         }
@@ -87,8 +87,9 @@ impl GuardHandle {
         if let Some(unit) = TasksUnit::get() {
             unit.ensure_running();
         }
-        replace_file(&self.dir.join(PLAN_FILE), &serde_json::to_vec(plan)?)?;
+        // In this order, the file system commits this socket together with the app's.
         let listener = OwnedFd::from(crate::socket::bind(&self.socket, None)?.into_std()?);
+        hot_file::write(&self.dir.join(PLAN_FILE), &serde_json::to_vec(plan)?)?;
         let mut command = Command::from(self_command(GUARD_SUBCOMMAND, &self.dir));
         command.envs(plan.launch.variables.prefixed());
         command
@@ -165,7 +166,9 @@ impl GuardHandle {
     /// Blocks.
     fn erase_fingerprint(&self) -> io::Result<()> {
         let Some(plan) = self.read_plan().filter(|plan| plan.rendered.is_some()) else { return Ok(()) };
-        replace_file(&self.dir.join(PLAN_FILE), &serde_json::to_vec(&RunPlan { rendered: None, ..plan })?)
+        let (path, content) = (self.dir.join(PLAN_FILE), serde_json::to_vec(&RunPlan { rendered: None, ..plan })?);
+        // The second write overwrites the previous content.
+        hot_file::write(&path, &content).and_then(|()| hot_file::write(&path, &content))
     }
 
     /// Determines the outcome of a run whose guard is gone. If the guard was killed, its cleaner may have been killed

@@ -8,7 +8,7 @@ use super::{
     Condition, GuardStatus, LAUNCH_SUBCOMMAND, PLAN_FILE, STATUS_FILE, WorkerMessage, cleaner, output, read_json,
     self_command, send_json, try_send_json,
 };
-use crate::data_dir::replace_file;
+use crate::hot_file;
 use crate::services::reserve_port;
 use crate::tasks::logs::LogWriter;
 use crate::tasks::process::cgroup::EnforcedLimits;
@@ -471,7 +471,7 @@ impl Guard<'_> {
     }
 
     fn save_status(&self) -> io::Result<()> {
-        replace_file(&self.dir.join(STATUS_FILE), &serde_json::to_vec(&self.status)?)
+        hot_file::write(&self.dir.join(STATUS_FILE), &serde_json::to_vec(&self.status)?)
     }
 }
 

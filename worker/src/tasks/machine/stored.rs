@@ -76,6 +76,17 @@ struct DeploymentState {
     labels: Option<longshore_wire::Labels>,
 }
 
+impl StoredTask {
+    /// Returns the task without the times at which its state last changed and its process started.
+    pub(crate) fn without_progress(mut self) -> Self {
+        self.since = None;
+        if let Some(run) = &mut self.run {
+            run.started = None;
+        }
+        self
+    }
+}
+
 impl From<TaskMachine> for StoredTask {
     fn from(mut machine: TaskMachine) -> Self {
         let (revision, run_revision) = machine.legacy_revisions();

@@ -31,7 +31,7 @@ use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::{PermissionsExt, lchown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::thread;
@@ -275,6 +275,10 @@ fn bind_mounts_for(launch: &LaunchSpec, context: &Context) -> Option<BindMounts>
 
 /// Makes an archive readable for one app's group, and for no other app.
 fn grant_archive_access(archive: &Path, user: AppUser) -> io::Result<()> {
+    // Every run gets here, and even a change to the same group is written to the disk.
+    if archive.symlink_metadata().is_ok_and(|dir| dir.gid() == user.0 && dir.mode() & 0o7777 == 0o550) {
+        return Ok(());
+    }
     lchown(archive, None, Some(user.0))?;
     fs::set_permissions(archive, Permissions::from_mode(0o550))
 }

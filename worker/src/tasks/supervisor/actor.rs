@@ -116,6 +116,7 @@ impl Actor {
                     let app = task.machine.run().map(|run| run.spec().app.clone()).unwrap_or_default();
                     task.data.handle_exit(&task.machine, &self.context, &outcome).await;
                     task.finish_run(outcome);
+                    task.record_state_change(boot_ms());
                     // Persist the outcome before the next run deletes the guard's status file.
                     let _ = task.save().await;
                     self.kill_leftovers(&app).await;

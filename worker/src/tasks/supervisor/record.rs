@@ -30,13 +30,21 @@ struct TaskFile {
 pub(super) fn serialize(task: &TaskMachine) -> io::Result<Vec<u8>> {
     let is_needed = |level| task.specs_in_use().any(|spec| spec.level() >= level);
     let format = FORMAT_VERSIONS.into_iter().find(|(level, _)| is_needed(*level)).map_or(1, |(_, format)| format);
-    Ok(serde_json::to_vec_pretty(&TaskFile { format, task: task.clone().into() })?)
+    Ok(serde_json::to_vec(&TaskFile { format, task: task.clone().into() })?)
+}
+
+/// Whether the task is starting or ending a run, and has changed only in ways that its guard would tell a restarted
+/// worker. The next change is then near, and a write is not worth the wear of the disk.
+pub(super) fn is_transient_change(task: &TaskMachine, saved: &[u8]) -> bool {
+    let Ok(saved) = serde_json::from_slice::<TaskFile>(saved) else { return false };
+    let stable = |task: StoredTask| serde_json::to_vec(&task.without_progress()).ok();
+    task.run().is_some_and(|run| !run.has_started()) && stable(task.clone().into()) == stable(saved.task)
 }
 
 /// Writes the task file in a task's directory, and syncs it to disk.
 pub(super) fn write(dir: &Path, content: &[u8]) -> io::Result<()> {
     create_private_dir(dir)?;
-    replace_file(&dir.join(FILE_NAME), content)
+    crate::hot_file::write(&dir.join(FILE_NAME), content)
 }
 
 /// Lists all tasks that have a directory, each with its state if its file is readable. A corrupt file is renamed and

@@ -366,7 +366,8 @@ impl Task {
     /// Writes the task file if its content has changed.
     pub(super) async fn save(&mut self) -> io::Result<()> {
         let content = record::serialize(&self.machine)?;
-        if content != self.saved_content && !self.machine.specs.is_orphan() {
+        let is_saved = content == self.saved_content || record::is_transient_change(&self.machine, &self.saved_content);
+        if !is_saved && !self.machine.specs.is_orphan() {
             let task = self.id();
             let copy = content.clone();
             let dir = self.context.data_dir.task_dir(&task);
