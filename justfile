@@ -25,7 +25,7 @@ test-all: && second-tier
 second-tier: binaries
     #!/bin/sh
     {{test}} --no-fail-fast {{second_tier}} || failed=1
-    LONGSHORE_TEST_ENGINE=installed {{test}} --test compose -- oracle:: adoption:: && [ -z "$failed" ]
+    LONGSHORE_TEST_ENGINE=installed {{test}} --test compose -- oracle:: adoption:: machines_own && [ -z "$failed" ]
 
 # Runs the end-to-end tests of both tiers whose names match. Takes the options of the test harness, such as --ignored.
 e2e *filters: binaries

@@ -219,3 +219,52 @@ fn removing_a_pulled_image_spares_another_tag_in_its_repository() {
     let names = "docker images --format '{{.Repository}}:{{.Tag}}' | grep -v '<none>' | sort | xargs";
     fleet.engine.wait_output(names, "127.0.0.1:5000/web:mine box:1");
 }
+
+#[test]
+fn a_rollback_gets_its_image_after_the_worker_has_dropped_the_archive() {
+    if !has_executables(&["docker-registry", "nsenter"]) {
+        return;
+    }
+    let Some(mut fleet) = Fleet::start() else { return };
+    let _registry = start_registry(&fleet.engine);
+    let project = |name: &str| {
+        format!("services:\n  web: {{image: '{IMAGE}', init: true, command: sleep 900, hostname: {name}}}\n")
+    };
+    let data = fleet.single.dir.path().join("worker-1");
+    push(&fleet.engine, "first");
+    fleet.run(&[("compose.yaml", &project("one"))]);
+    let archive = fs::read_dir(data.join("cache")).unwrap().next().unwrap().unwrap().path();
+    push(&fleet.engine, "second");
+    fleet.upgrade(&[("compose.yaml", &project("two"))]);
+    // As the worker does after a week.
+    fleet.worker.terminate();
+    fs::remove_dir_all(archive).unwrap();
+    fleet.worker.start(&[]);
+    fleet.engine.wait_output("docker images -q | sort -u | wc -l", "2");
+    fleet.cli.text(&["flow", "rollback", "stack", "--wait"]);
+    assert_eq!(fleet.exec("web", "echo $(hostname) $BUILD"), "one first");
+    fleet.stop();
+}
+
+#[test]
+fn images_that_were_pulled_over_the_machines_own_are_removed_but_the_name_stays() {
+    if !has_executables(&["docker-registry", "nsenter"]) {
+        return;
+    }
+    let Some(fleet) = Fleet::start() else { return };
+    let _registry = start_registry(&fleet.engine);
+    push(&fleet.engine, "own");
+    fleet.engine.shell(&format!("docker pull {IMAGE} && docker tag {IMAGE} own:1"));
+    for build in ["first", "second", "third"] {
+        push(&fleet.engine, build);
+        let service =
+            format!("image: '{IMAGE}', pull_policy: always, init: true, command: sleep 900, hostname: {build}");
+        assert_applied(fleet.apply(&[("compose.yaml", &format!("services:\n  web: {{{service}}}\n"))], &[]), true, &[]);
+        assert_eq!(fleet.exec("web", "echo $BUILD"), build);
+    }
+    fleet.stop();
+    wait_for("the app's removal", || fleet.cli.try_json(&["app", "remove", "stack", "--purge"]));
+    let builds = "docker inspect $(docker images -q | sort -u) | grep -o 'BUILD=[a-z]*' | sort -u | xargs";
+    fleet.engine.wait_output(builds, "BUILD=own BUILD=third");
+    fleet.engine.shell(&format!("docker inspect {IMAGE} | grep BUILD=third"));
+}

@@ -9,6 +9,8 @@ mod base;
 mod eviction;
 mod fetch;
 
+pub(crate) use base::app_name;
+
 use crate::background::Background;
 use crate::budget::{Kind, list_dir};
 use crate::download::{DigestLocks, Downloader};

@@ -51,7 +51,7 @@ impl Archives {
     }
 }
 
-pub(super) fn app_name(dir: &Path) -> Option<String> {
+pub(crate) fn app_name(dir: &Path) -> Option<String> {
     #[derive(serde::Deserialize)]
     struct Named {
         name: String,

@@ -12,6 +12,7 @@ mod login;
 mod output;
 mod pull;
 mod pull_error;
+mod retention;
 mod store;
 mod transfer;
 
@@ -200,7 +201,8 @@ impl Engine {
         let images = image::remove_unused(self, archives).await;
         let names = self.remove_display_names(&choice::needed_ids(archives, needed)).await;
         let partial = transfer::remove_abandoned(self, archives, needed).await;
-        runs.and(containers).and(partial).and(pulled).and(images).and(names)
+        let records = choice::remove_no_space_markers(archives).and(retention::forget_old_versions(archives, needed));
+        runs.and(containers).and(partial).and(pulled).and(images).and(names).and(records.map_err(Error::from))
     }
 
     /// Removes the containers of releases before 0.6, which name no run, if they have been in one of these states for

@@ -73,10 +73,9 @@ pub(super) fn needed_ids(archives: &Path, needed: &BTreeSet<Digest>) -> BTreeSet
     list(archives, CHOICE_EXTENSION).filter(is_needed).filter_map(|path| Some(Choice::read(&path)?.id)).collect()
 }
 
-/// Removes the files of the archives that are gone.
-pub(super) fn remove_orphans(archives: &Path) -> io::Result<()> {
-    let mut paths = list(archives, CHOICE_EXTENSION).chain(list(archives, NO_SPACE_EXTENSION));
-    paths.try_for_each(|path| match split(&path) {
+/// Removes the markers of the archives that are gone.
+pub(super) fn remove_no_space_markers(archives: &Path) -> io::Result<()> {
+    list(archives, NO_SPACE_EXTENSION).try_for_each(|path| match split(&path) {
         Some((digest, _)) if !archives.join(digest).exists() => crate::reserve::remove_file(&path),
         _ => Ok(()),
     })

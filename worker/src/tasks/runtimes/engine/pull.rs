@@ -1,7 +1,7 @@
 //! Pulls images for the versions of apps, and removes those that it has pulled once no version needs them.
 //!
-//! A [`Record`] in the worker's `images` directory says that an image is the worker's own. An image that the machine
-//! had before never gets one. For a project, a [`Choice`] beside it holds the id that a name stands for in one version.
+//! A [`Record`] in the worker's `images` directory says what a version has pulled, and whether that image is the worker's
+//! own. An image that the machine had before never is. For a project, a [`Choice`] beside it holds the id that a name stands for in one version.
 
 use super::choice::{self, Choice, record_path, records_dir};
 use super::image::{ARCHIVE_IMAGE_PREFIX, archive_tag, tags};
@@ -46,8 +46,11 @@ struct Record {
     name: String,
     /// The tag by which a Compose project refers to it.
     pin: String,
-    /// `None` once the image has been removed.
+    /// `None` if the machine had the image before, and once the image has been removed.
     id: Option<String>,
+    /// Whether the machine had another image of this name before. The name then stays, with the image that has it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    keeps_name: bool,
     /// `REPOSITORY@DIGEST`, by which the same image can be pulled again.
     reference: Option<String>,
 }
@@ -188,6 +191,7 @@ impl Pull<'_> {
         };
         let existing = self.find(name).await?.filter(has_platform);
         let is_foreign = existing.as_ref().is_some_and(|image| !is_recorded(&records, image));
+        let keeps_name = is_foreign || records.iter().any(|record| record.keeps_name && record.name == name);
         let mut is_fallback = false;
         let (image, is_new) = match (existing, policy) {
             (Some(image), _) if is_from_archive(&image) => {
@@ -205,12 +209,14 @@ impl Pull<'_> {
             },
             (Some(image), _) => (image, false),
         };
-        if !is_foreign && (is_new || is_recorded(&records, &image)) {
+        let is_own = is_new || is_recorded(&records, &image);
+        if is_own || policy == PullPolicy::Always {
             let record = Record {
                 archive: self.archive.file_name().unwrap_or_default().display().to_string(),
                 name: self.full_name()?,
                 pin: self.pin_name(),
-                id: image["Id"].as_str().map(str::to_owned),
+                id: if is_own { image["Id"].as_str().map(str::to_owned) } else { None },
+                keeps_name,
                 reference: reference_of(&image, name),
             };
             if !records.contains(&record) {
@@ -337,18 +343,17 @@ pub(crate) async fn remove_unneeded(engine: &Engine, archives: &Path, needed: &B
             let _ = engine.request(Method::DELETE, &format!("/images/{}", record.pin)).call().await;
             record.write(archives)?;
         }
-        if !archives.join(&record.archive).exists() {
-            crate::reserve::remove_file(&record_path(archives, &record.pin))?;
-        }
     }
-    choice::remove_orphans(archives)?;
     result
 }
 
-/// Removes the names that a pull has given to the image `id`. Returns false if a container still uses it.
+/// Removes the names that a pull has given to the image `id`. Returns false if the machine still uses it.
 async fn remove(engine: &Engine, record: &Record, id: &str) -> Result<bool, Error> {
     let containers = engine.get("/containers/json?all=true").call().await?;
     if elements(&containers).iter().any(|container| container["ImageID"] == id) {
+        return Ok(false);
+    }
+    if record.keeps_name && engine.image(&record.name).await.is_ok_and(|image| image["Id"] == id) {
         return Ok(false);
     }
     for name in std::iter::once(&record.name).chain(&record.reference) {
