@@ -42,9 +42,8 @@ pub(super) async fn run(mut leader: LeaderContext) {
         let cost = planned_at.elapsed();
         if last_gc_at.elapsed() >= VERSION_GC_INTERVAL {
             last_gc_at = Instant::now();
-            let apps_with_old_versions =
-                state.flows().apps().iter().filter(|app| !state.flows().prunable_versions(app, now_ms()).is_empty());
-            commands.extend(apps_with_old_versions.map(|app| Command::DropVersions(app.name.clone())));
+            let due_apps = state.flows().apps().iter().filter(|app| state.flows().is_retention_due(app, now_ms()));
+            commands.extend(due_apps.map(|app| Command::DropVersions(app.name.clone())));
         }
         for command in &commands {
             match command {

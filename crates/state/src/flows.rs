@@ -24,6 +24,7 @@ pub(crate) mod record;
 pub(crate) mod reports;
 pub(crate) mod reservations;
 pub(crate) mod restore;
+mod retention;
 pub(crate) mod rights;
 pub(crate) mod rollout;
 mod schedules;

@@ -77,6 +77,9 @@ pub const SITE_PROBLEMS: u32 = SITE_DIRS;
 pub const VALUE_WAVES: u32 = SITE_DIRS;
 /// A restore leaves the tasks running that have changed since its snapshot.
 pub const KEPT_TASKS: u32 = SITE_DIRS;
+/// The feature level from which versions age from their last use, an expired `--hold` token still lets a machine wait,
+/// and a task's routine events displace no failures.
+pub const LONG_LIFE: u32 = SITE_DIRS;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = SITE_DIRS;
 

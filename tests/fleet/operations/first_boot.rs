@@ -1,6 +1,7 @@
 //! Copies of one image join at their first boot, and wait for their admission.
 
 use crate::harness::apps;
+use crate::harness::http::call;
 use crate::harness::process::{Cli, Process, stderr, wait_feature_level, wait_for};
 use crate::harness::scale;
 use crate::harness::secrets::{files_with, put};
@@ -241,4 +242,28 @@ fn bad_images_and_unwanted_machines_are_refused_with_a_reason() {
     assert_eq!(removed["revoked_credentials"].as_array().unwrap().len(), 1);
     first.wait_log(&["revoked"]);
     assert_eq!(cli.json(&["node", "waiting"]), serde_json::json!([]));
+}
+
+#[test]
+fn a_spare_waits_for_admission_although_its_token_has_expired_long_ago() {
+    let (office, cli) = head_office();
+    let create = |name: &str, options: &[&str]| {
+        let created = cli.json(&[&["token", "create", name, "--scope", "join", "--expires", "1s"], options].concat());
+        wait_for("the token to expire", || {
+            let tokens = cli.get("/v1/tokens")?;
+            let has_expired = |token: &Value| token["name"] == name && token["expired"] == true;
+            if tokens.as_array().unwrap().iter().any(has_expired) { Ok(()) } else { Err(tokens.to_string()) }
+        });
+        created["token"].as_str().unwrap().to_owned()
+    };
+    make_image(&office, &create("image", &["--hold"]), "500ms");
+    for number in 0..101 {
+        let body = format!(r#"{{"name": "ci-{number}", "scope": "read", "expires_in_ms": 1}}"#);
+        assert!(call(office.socket(), "POST", "/v1/tokens", body.as_bytes()).unwrap().status < 300);
+    }
+    assert!(stderr(&join(&office, "plain", &["--token", &create("plain", &[])])).contains("has expired"));
+    let _spare = boot(&office, "spare");
+    wait_waiting(&cli, "held", 1);
+    cli.text(&["node", "admit", "raspberrypi", "--name", "ulm"]);
+    wait_state(&cli, "ulm", "ready");
 }

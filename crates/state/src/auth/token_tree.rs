@@ -104,6 +104,7 @@ impl Auth {
         for is_login in [false, true] {
             let unused =
                 self.tokens().filter(|it| it.login.is_some() == is_login && !in_use.contains(it.name.as_str()));
+            let unused = unused.filter(|it| !it.join.as_ref().is_some_and(|grant| self.outlives_expiry(grant)));
             let mut spent = Vec::from_iter(unused.filter_map(|token| Some((token.spent_ms(now_ms)?, &token.name))));
             spent.sort_by_key(|(spent_ms, _)| *spent_ms);
             spent.truncate(spent.len().saturating_sub(MAX_SPENT_TOKENS));

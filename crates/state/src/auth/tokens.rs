@@ -9,7 +9,7 @@ use crate::nodes::selector::Selector;
 use crate::nodes::settings::check_set_labels;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::credential::Verifier;
-use longshore_wire::level::IDENTITY;
+use longshore_wire::level::{IDENTITY, LONG_LIFE};
 use longshore_wire::{Code, Digest, Failure, Labels, NodeId, Role};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -200,6 +200,11 @@ impl Auth {
         self.tokens.get(name)?.join.as_ref()
     }
 
+    /// Whether machines can still use an expired token. An image stays on the shelf for years, and its token admits nobody.
+    pub(super) fn outlives_expiry(&self, grant: &JoinGrant) -> bool {
+        grant.hold && grant.used < grant.uses && self.nodes.level() >= LONG_LIFE
+    }
+
     /// Creates a worker credential for a machine with a join token. A retry does not consume another use.
     pub(crate) fn join(&mut self, ctx: ApplyContext, token: &str, name: &str, verifier: &Verifier) -> Outcome {
         let reject = |reason: &str| {
@@ -217,7 +222,7 @@ impl Auth {
                 format!("credential '{}' already exists or was revoked; choose another name", credential.name);
             return Err(Failure::new(Code::Conflict, message));
         }
-        if expires_ms.is_some_and(|expires| expires <= ctx.now_ms) {
+        if expires_ms.is_some_and(|expires| expires <= ctx.now_ms) && !self.outlives_expiry(grant) {
             return reject("has expired");
         }
         if grant.used >= grant.uses {

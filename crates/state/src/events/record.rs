@@ -6,7 +6,7 @@
 
 use crate::event::{CLUSTER_ACTOR, Category, NewEvent, format_time};
 use crate::topics::{RecordRef, Topics};
-use longshore_wire::level::{RIGHTS, SAFE_CHANGES};
+use longshore_wire::level::{LONG_LIFE, RIGHTS, SAFE_CHANGES};
 use longshore_wire::topic::EVENTS;
 use serde_json::json;
 use std::cmp::Reverse;
@@ -26,7 +26,8 @@ struct Candidate<'a> {
     /// The caller. For the events of the cluster and of tasks, also the id of the node that they are about.
     actor: (&'a str, &'a str),
     /// The event's kind and the magnitude of its size, so that a few huge records cannot displace many ordinary ones.
-    class: (&'a str, u32),
+    /// Also its instance and whether it is a failure, so that the runs of a frequent job cannot displace a rare crash.
+    class: (&'a str, u32, Option<(&'a str, bool)>),
 }
 
 impl Topics {
@@ -129,11 +130,33 @@ impl<'a> Candidate<'a> {
         let is_of_task = level >= RIGHTS && who.starts_with("app:");
         let node = if who == CLUSTER_ACTOR || is_of_task { field("\"node\":\"") } else { "" };
         let bytes = Topics::stored_bytes(record);
+        let subject = (level >= LONG_LIFE).then(|| (field("\"instance\":\""), json.contains("\"failed\":true")));
         Self {
             offset: record.offset,
             bytes,
             actor: (who, node),
-            class: (record.key.unwrap_or_default(), bytes.ilog(4)),
+            class: (record.key.unwrap_or_default(), bytes.ilog(4), subject),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frequent_runs_displace_neither_a_crash_nor_their_own_failure() {
+        let mut topics = Topics::default();
+        let mut record = |instance: &str, failed: bool| {
+            let event = NewEvent::new(Category::Tasks, "task.ended", "x".repeat(500));
+            let event = event.with("instance", instance).with("node", "ulm").with("failed", failed);
+            topics.record_event(LONG_LIFE, CLUSTER_ACTOR, 0, &event);
+        };
+        record("till", true);
+        record("sync", true);
+        (0..15_000).for_each(|_| record("sync", false));
+        (0..15_000).for_each(|_| record("ping", true));
+        let offsets = Vec::from_iter(topics.get(EVENTS).unwrap().scan(3, 0).map(|record| record.offset));
+        assert!(offsets.len() < 15_000 && offsets[..2] == [0, 1], "{:?} of {}", &offsets[..2], offsets.len());
     }
 }

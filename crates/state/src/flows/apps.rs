@@ -1,24 +1,15 @@
 //! Apps and their versions. The state stores only digests and manifests, never the archives themselves.
 
 use crate::flows::Flows;
-use crate::flows::record::{App, AppVersion, DesiredInstanceState};
+use crate::flows::record::{App, AppVersion, DesiredInstanceState, LastUse};
 use crate::flows::tasks::Task;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::app::{HUGE_FORMAT, MANIFEST_FORMAT, Manifest, check_name};
 use longshore_wire::job::handler;
-use longshore_wire::level::GATE;
 use longshore_wire::version::VersionDetails;
 use longshore_wire::{Code, Digest, Failure};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Maximum number of an app's unused versions, the newest of which are retained for `flow upgrade --to`.
-/// Each one occupies disk space on every control node.
-const MAX_UNUSED_VERSIONS: usize = 10;
-/// Maximum total archive size of an app's unused versions.
-const MAX_UNUSED_BYTES: u64 = 1 << 30;
-/// An unused version is pruned once this much time has passed since its deployment.
-const MAX_UNUSED_AGE_MS: u64 = 30 * 24 * 3600 * 1000;
 /// Maximum number of app names in `Cluster::removed_apps`.
 const MAX_REMOVED_APPS: usize = 256;
 /// A restore skips at least this many version numbers, in case clocks differ.
@@ -31,10 +22,6 @@ pub(crate) struct StoredArchive {
     pub(crate) digest: Digest,
     /// The archive's size in bytes.
     pub(crate) size: u64,
-}
-
-fn served_names(version: &AppVersion) -> impl Iterator<Item = &String> {
-    version.manifest.flows.values().flat_map(|flow| flow.settings.serves.keys())
 }
 
 impl Flows {
@@ -58,8 +45,9 @@ impl Flows {
         let mut app = existing.cloned().unwrap_or_else(|| App { name: name.clone(), versions: Default::default() });
         let manifest = Arc::new(manifest.clone());
         let (installed_ms, details) = (ctx.now_ms, details.clone());
-        app.versions
-            .insert(version, AppVersion { version, manifest, digest, size, installed_ms, warning: None, details });
+        let last_use = LastUse::Never;
+        let installed = AppVersion { version, manifest, digest, size, installed_ms, warning: None, details, last_use };
+        app.versions.insert(version, installed);
         self.apps.by_name.insert(name.clone(), Arc::new(app));
         self.drop_versions(ctx, name)?;
         Ok(Reply::Installed { app: name.clone(), version })
@@ -76,48 +64,6 @@ impl Flows {
         }
         let lost_seconds = u32::try_from((restored_ms - newest.installed_ms) / 1000).unwrap_or(u32::MAX);
         newest.version.saturating_add(MIN_SKIPPED_VERSIONS + lost_seconds.min(MAX_SKIPPED_VERSIONS))
-    }
-
-    /// Removes the unused versions of an app that exceed the retention limits.
-    pub(crate) fn drop_versions(&mut self, ctx: ApplyContext, name: &str) -> Outcome {
-        let prunable = self.prunable_versions(self.apps.get(name).ok_or_else(|| app_not_found(name))?, ctx.now_ms);
-        if let Some(app) = self.apps.by_name.get_mut(name) {
-            Arc::make_mut(app).versions.retain(|version, _| !prunable.contains(version));
-        }
-        Ok(Reply::Done)
-    }
-
-    /// The versions of an app that can be removed: all except the newest, those that an instance, task or rollback
-    /// needs, and those within the retention limits.
-    pub fn prunable_versions(&self, app: &App, now_ms: u64) -> Vec<u32> {
-        let mut needed = BTreeSet::new();
-        for instance in self.instances.iter().filter(|instance| instance.app == app.name) {
-            needed.extend(self.tasks.of_instance(&instance.name).flat_map(Task::versions));
-            if self.is_resumable(instance) {
-                needed.extend(self.specs().started(instance).iter().map(|spec| instance.specification(*spec).version));
-                let next = instance.rollout.as_ref().map(|rollout| rollout.to);
-                needed.extend([Some(instance.version), instance.previous, next].into_iter().flatten());
-            }
-        }
-        if self.level() >= GATE {
-            // The last version that declares a service has its rights, also once a later one has removed it.
-            let served = needed.iter().filter_map(|version| app.versions.get(version)).flat_map(served_names);
-            for name in BTreeSet::from_iter(served) {
-                let last = app.versions.values().rfind(|version| served_names(version).any(|other| other == name));
-                needed.extend(last.map(|last| last.version));
-            }
-        }
-        let mut bytes = 0_u64;
-        let mut prunable = Vec::new();
-        let unused = app.versions.values().rev().skip(1).filter(|version| !needed.contains(&version.version));
-        for (newer_count, version) in unused.enumerate() {
-            bytes = bytes.saturating_add(version.size);
-            let age_ms = now_ms.saturating_sub(version.installed_ms);
-            if newer_count >= MAX_UNUSED_VERSIONS || bytes > MAX_UNUSED_BYTES || age_ms > MAX_UNUSED_AGE_MS {
-                prunable.push(version.version);
-            }
-        }
-        prunable
     }
 
     /// Removes an app with its stopped instances. Fails while it has active instances, or tasks that must stop first.
@@ -192,43 +138,4 @@ fn check_manifest(manifest: &Manifest) -> Result<(), Failure> {
         check_name("request", name).map_err(invalid)?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::snapshot::tests::{instance, manifest};
-    use crate::{Distribution, State};
-
-    #[test]
-    fn oldest_unused_versions_are_pruned_first() {
-        let mut state = State::default();
-        let mut needs_first = instance("i", Distribution::All);
-        needs_first.version = 3;
-        needs_first.previous = Some(1);
-        state.flows.instances.by_name.insert("i".into(), Arc::new(needs_first));
-        for version in 1..=20_u8 {
-            let ctx = ApplyContext { index: version.into(), now_ms: 0, reply_budget: 0 };
-            let archive = StoredArchive { digest: Digest([version; 32]), size: 1 };
-            state.flows.install_app(ctx, &manifest(), archive, &VersionDetails::default()).unwrap();
-        }
-        let versions =
-            |state: &State| state.flows.apps.get("greeter").unwrap().versions.keys().copied().collect::<Vec<_>>();
-        assert_eq!(versions(&state), [1, 3].into_iter().chain(10..=20).collect::<Vec<_>>());
-        let ctx = ApplyContext { index: 21, now_ms: 0, reply_budget: 0 };
-        for digest in [21, 22] {
-            state
-                .flows
-                .install_app(
-                    ctx,
-                    &manifest(),
-                    StoredArchive { digest: Digest([digest; 32]), size: MAX_UNUSED_BYTES },
-                    &VersionDetails::default(),
-                )
-                .unwrap();
-        }
-        assert_eq!(versions(&state), [1, 3, 21, 22]);
-        state.flows.drop_versions(ApplyContext { now_ms: MAX_UNUSED_AGE_MS + 1, ..ctx }, "greeter").unwrap();
-        assert_eq!(versions(&state), [1, 3, 22]);
-    }
 }

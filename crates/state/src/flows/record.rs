@@ -49,6 +49,20 @@ pub struct AppVersion {
     pub warning: Option<VersionWarning>,
     #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
     pub details: longshore_wire::version::VersionDetails,
+    /// Recorded from feature level 13.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub last_use: LastUse,
+}
+
+/// When an instance, a task or a rollback last needed a version.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LastUse {
+    #[default]
+    Never,
+    /// In Unix milliseconds.
+    At(u64),
+    Now,
 }
 
 /// The desired state of an instance, as set by an operator.

@@ -37,6 +37,11 @@ impl Apps {
         self.iter().flat_map(|app| app.versions.values()).map(|version| (version.digest, version.size)).collect()
     }
 
+    /// The app whose newest archive is the largest, with that size in bytes.
+    pub fn largest(&self) -> Option<(&str, u64)> {
+        self.iter().filter_map(|app| Some((app.name.as_str(), app.newest()?.size))).max_by_key(|(_, size)| *size)
+    }
+
     pub fn version_details(&self, app: &str, version: u32) -> Option<&VersionDetails> {
         Some(&self.get(app)?.versions.get(&version)?.details)
     }
