@@ -150,7 +150,11 @@ async fn dial_route(endpoint: &Endpoint, options: &DialOptions, proxy: Option<&P
         biased;
         // Boxed, because the future holds the state of every layer. Copies of it in the callers' frames can overflow
         // the stack of a debug build.
-        result = Box::pin(dial.open(proxy)) => result,
+        result = Box::pin(dial.open(proxy)) => result.inspect_err(|error| {
+            if matches!(error, DialError::Tls { .. } | DialError::Proxy { .. }) {
+                options.tls.forget_system_roots();
+            }
+        }),
         error = stalled => Err(error),
     }
 }

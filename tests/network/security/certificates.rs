@@ -99,6 +99,37 @@ fn a_certificate_is_verified_by_the_system_store() {
     assert!(!accepted && text.contains("system's trust store") && text.contains("tls.ca_file"), "{text}");
 }
 
+#[test]
+fn a_running_worker_trusts_a_root_that_its_system_store_has_gained() {
+    let mut single = start_with_certificate(&TestCa::new());
+    let store = single.dir.path().join("ca.pem");
+    let mut shop =
+        worker(&single, "shop", &uri(&single, "system"), "").with_env("SSL_CERT_FILE", store.to_str().unwrap());
+    shop.start(&[]);
+    wait_responsive(&single, "shop");
+    let next = TestCa::new();
+    next.write(&store);
+    single.control.kill();
+    next.issue(&single.subnet.host(1).to_string(), &single.dir.path().join("node"));
+    single.control.start(&[]);
+    wait_responsive(&single, "shop");
+}
+
+#[test]
+fn status_warns_of_any_certificate_in_the_chain() {
+    let single = start_with_certificate(&TestCa::new());
+    let mut issuer = rcgen::CertificateParams::new(Vec::new()).unwrap();
+    issuer.not_after = rcgen::date_time_ymd(2020, 1, 2);
+    let issuer = issuer.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+    let chain = single.dir.path().join("node.pem");
+    std::fs::write(&chain, std::fs::read_to_string(&chain).unwrap() + &issuer.pem()).unwrap();
+    single.control.signal(Signal::HUP);
+    wait_for("the problem", || {
+        let status = single.cli().get("/v1/problems")?.to_string();
+        if status.contains("certificate_expiring") && status.contains("2020-01-02") { Ok(()) } else { Err(status) }
+    });
+}
+
 /// Writes an OpenSSL configuration that applies `settings` to a TLS server or client, and returns its path.
 fn openssl_conf(dir: &Path, settings: &str) -> PathBuf {
     let path = dir.join(format!("{:x}.cnf", settings.len()));

@@ -12,7 +12,7 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use tokio::sync::Notify;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -49,7 +49,7 @@ struct ModeConfigs {
     /// The configuration that accepts only the certificates in `pin_file`, or `None` if that file is not set.
     pin: Option<Arc<ClientConfig>>,
     /// Loaded on first use, because the system trust store has more than a hundred certificates.
-    system: OnceLock<Result<Arc<ClientConfig>, String>>,
+    system: Mutex<Option<Arc<ClientConfig>>>,
 }
 
 impl ClientTls {
@@ -76,6 +76,12 @@ impl ClientTls {
         *self.0.configs.write().unwrap_or_else(PoisonError::into_inner) = reloaded;
         self.0.reloaded.notify_one();
         Ok(true)
+    }
+
+    /// Makes the next connection read the system's trust store again, which may have got a new root.
+    pub(crate) fn forget_system_roots(&self) {
+        let configs = self.0.configs.read().unwrap_or_else(PoisonError::into_inner);
+        configs.system.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 
     /// Resolves after a reload, for one waiter.
@@ -133,7 +139,7 @@ impl ModeConfigs {
             binding: config_without_ca(CertPolicy::Any)?,
             ca: options.ca_file.as_deref().map(config_with_ca_file).transpose()?,
             pin: options.pin_file.as_deref().map(config_with_pin_file).transpose()?,
-            system: OnceLock::new(),
+            system: Mutex::default(),
         };
         configs.config(options.verify)?;
         Ok(configs)
@@ -145,7 +151,9 @@ impl ModeConfigs {
             TlsVerify::Ca => self.ca.clone().ok_or(TlsError::NoCaFile),
             TlsVerify::Pin => self.pin.clone().ok_or(TlsError::NoPinFile),
             TlsVerify::System => {
-                self.system.get_or_init(config_with_system_roots).clone().map_err(TlsError::SystemTrustStore)
+                let mut loaded = self.system.lock().unwrap_or_else(PoisonError::into_inner);
+                let config = loaded.take().map_or_else(config_with_system_roots, Ok);
+                Ok(Arc::clone(loaded.insert(config.map_err(TlsError::SystemTrustStore)?)))
             }
         }
     }

@@ -141,9 +141,11 @@ impl ServerTls {
         Ok(true)
     }
 
-    /// Returns the certificate's expiry in seconds since the Unix epoch, or `None` if it cannot be parsed.
+    /// Returns the earliest expiry in the certificate chain, in seconds since the Unix epoch, or `None` if none can be
+    /// parsed.
     pub fn not_after(&self) -> Option<i64> {
-        certificate::not_after(self.current.get().cert.first()?)?.unix_duration().as_secs().try_into().ok()
+        let earliest = self.current.get().cert.iter().filter_map(|der| certificate::not_after(der)).min()?;
+        earliest.unix_duration().as_secs().try_into().ok()
     }
 
     /// Returns the certificate chain, in DER.
