@@ -44,6 +44,9 @@ responses! {
         /// The number of workers whose sessions are unencrypted at either end.
         #[serde(default)]
         pub unencrypted_workers: usize,
+        /// The number of control nodes that have such a session with another control node.
+        #[serde(default)]
+        pub unencrypted_control_nodes: usize,
         /// The number of tasks in each state. Blocked tasks count as `blocked` instead of `running`.
         pub tasks: BTreeMap<String, u64>,
         /// How many of the workers in each state have a problem, or a task with one.

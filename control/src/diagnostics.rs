@@ -33,12 +33,13 @@ const UPGRADE_TIME: Duration = Duration::from_secs(150);
 const RECONNECT_TIME: Duration = Duration::from_secs(10);
 
 /// The sources of this node's [`Diagnostics`]. Cheap to clone.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct DiagnosticsCollector {
     pub(crate) me: NodeId,
     pub(crate) group: Group,
     pub(crate) peers: Peers,
     pub(crate) proxies: Proxies,
+    pub(crate) unencrypted_peers: Arc<dyn Fn() -> Vec<NodeId> + Send + Sync>,
     pub(crate) rejections: Rejections,
     pub(crate) secret_keys: SecretKeys,
     pub(crate) snapshot_schedule: Schedule,
@@ -74,6 +75,12 @@ impl Upgrades {
     }
 }
 
+impl std::fmt::Debug for DiagnosticsCollector {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("DiagnosticsCollector").field("me", &self.me).finish_non_exhaustive()
+    }
+}
+
 impl DiagnosticsCollector {
     pub(crate) fn local(&self) -> Diagnostics {
         let expiry_s = self.tls.as_ref().and_then(ServerTls::not_after);
@@ -87,11 +94,15 @@ impl DiagnosticsCollector {
             disk_fault: self.group.disk_fault(),
             upgrading: self.upgrades.in_progress(),
             quorum_gap_ms: self.quorum.gap_ms(),
+            upload_room: self.group.upload_room(),
+            unencrypted: (self.unencrypted_peers)(),
             ..Diagnostics::default()
         };
         self.proxies.add_machine_faults(&mut report);
         let state = self.group.state();
         self.proxies.add_unmanaged_tasks(&state, &mut report);
+        report.unencrypted.retain(|node| self.proxies.attached(*node).is_none());
+        report.unencrypted.truncate(MAX_WORKERS);
         report.rejected = self.rejections.list(&state);
         report.awaited =
             state.nodes().workers().filter(|node| self.proxies.awaits(&state, node)).map(|node| node.id).collect();

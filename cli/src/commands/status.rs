@@ -57,7 +57,11 @@ fn print(status: &Status) -> anyhow::Result<()> {
     output::line(&format!("tasks          {}", format_states(&status.tasks)))?;
     if status.unencrypted_workers > 0 {
         let workers = output::format_count(status.unencrypted_workers, "worker");
-        output::line(&format!("unencrypted    {workers}, with the transport tcp or ws in `longshore node list`"))?;
+        output::line(&format!("unencrypted    {workers}, over tcp or ws; see `longshore node list`"))?;
+    }
+    if status.unencrypted_control_nodes > 0 {
+        let controls = output::format_count(status.unencrypted_control_nodes, "control node");
+        output::line(&format!("unencrypted    {controls}, among each other; see `cluster.discovery` and `listen`"))?;
     }
     if status.problems.is_empty() {
         return output::line("\nNothing needs attention.");

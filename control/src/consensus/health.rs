@@ -90,6 +90,10 @@ impl Group {
         ]
     }
 
+    pub(crate) fn upload_room(&self) -> Option<u64> {
+        self.engine().disk.upload_room()
+    }
+
     /// Set if the data directory cannot be written, whatever its free space.
     pub(crate) fn disk_fault(&self) -> Option<DiskFault> {
         longshore_archive::space::disk_fault(&self.engine().disk.lock_file())

@@ -369,6 +369,7 @@ impl CoreComponents {
                 group: group.clone(),
                 peers: peers.clone(),
                 proxies: proxies.clone(),
+                unencrypted_peers: live_sessions.unencrypted_peers(),
                 rejections: Rejections::default(),
                 secret_keys: secret_keys.clone(),
                 snapshot_schedule: self.snapshot_schedule.clone(),
@@ -475,8 +476,7 @@ impl CoreComponents {
             audit::run(self.group.clone(), self.registration.node, self.dir.clone(), lifecycle.stop_token().clone());
         lifecycle.spawn_graceful("audit loop", audit_loop);
         lifecycle.spawn("members file", members_file_loop);
-        lifecycle
-            .spawn("snapshot schedule", self.snapshot_schedule.clone().run(self.group.clone(), self.blobs.clone()));
+        lifecycle.spawn("snapshots", self.snapshot_schedule.clone().run(self.group.clone(), self.blobs.clone()));
     }
 }
 

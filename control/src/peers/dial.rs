@@ -202,6 +202,12 @@ pub(super) async fn discover(peers: &Peers) -> String {
     if let Err(reason) = peers.0.check_dial_allowed().await {
         return reason;
     }
+    // A cluster without a plaintext listener has been reached encrypted, also before this node's restart.
+    let is_encrypted = |uri: &ClusterUri| uri.transport.is_some_and(|transport| transport.is_encrypted());
+    let advertised = Vec::from_iter(peers.0.known.borrow().values().flatten().map(is_encrypted));
+    if !advertised.is_empty() && !advertised.contains(&false) {
+        peers.0.options.discovery.require_encryption();
+    }
     let mut endpoints = match peers.0.options.discovery.resolve_all(&peers.0.options.uris).await {
         Ok(resolution) => resolution.endpoints,
         Err(error) => return error.to_string(),

@@ -82,6 +82,15 @@ impl Blobs {
         Ok(Self { inner: Arc::new(inner) })
     }
 
+    pub(crate) fn disk(&self) -> &DiskSpace {
+        &self.inner.disk
+    }
+
+    /// The store as a source of archives for snapshots.
+    pub(crate) fn archive_dir(&self) -> longshore_archive::ArchiveDir {
+        longshore_archive::ArchiveDir(self.inner.dir.clone())
+    }
+
     pub(crate) fn contains(&self, digest: &Digest) -> bool {
         self.path(digest).exists()
     }

@@ -1,7 +1,7 @@
 //! Saves a snapshot and its archives to a directory at a fixed interval, and retains the newest ones.
 //!
-//! Older files are removed only after the new one is complete and synced, so a failure never loses the last good
-//! snapshot. Each failure is logged as an error, and `/v1/cluster` shows it until the next success. Only files whose
+//! The last good snapshot is removed only after the new one is complete and synced. On the node's own disk, snapshots
+//! share their archives with its store, and leave the room that writes need. Each failure is logged as an error, and `/v1/cluster` shows it until the next success. Only files whose
 //! names match this schedule's pattern are removed.
 
 use super::blobs::Blobs;
@@ -47,7 +47,7 @@ struct LastResult {
     file: Option<PathBuf>,
     /// Why the last attempt failed.
     failure: Option<String>,
-    /// Why the last snapshot lacks an archive. This causes no early retry, which would displace older snapshots.
+    /// Why the last snapshot lacks an archive, or has displaced others. This causes no early retry, which would displace older snapshots.
     incomplete: Option<String>,
 }
 
@@ -128,9 +128,16 @@ impl Schedule {
             fs::create_dir_all(&config.dir).map_err(with_dir_context)?;
             let file = config.dir.join(&name);
             let previous = this.newest_snapshot(&config.dir).ok().map(|file| ArchiveDir::for_snapshot(&file));
+            let room = || blobs.disk().spare_bytes(&config.dir).unwrap_or(u64::MAX);
+            let mut size = ByteCount(0);
+            if room() < u64::MAX {
+                saved_snapshot::write(&state, applied, &mut size)?;
+            }
+            let displaced = this.make_room(&config, || size.0 <= room()).map_err(with_dir_context)?;
             // Write the state first: archives can be deployed again, and must not use up the space that it needs.
             saved_snapshot::write_file(&state, applied, &config.dir, &name).map_err(with_dir_context)?;
-            let incomplete = save_archives(&state, &blobs, previous.as_ref(), &ArchiveDir::for_snapshot(&file));
+            let sources = Vec::from_iter([blobs.archive_dir()].into_iter().chain(previous));
+            let incomplete = save_archives(&state, &sources, &ArchiveDir::for_snapshot(&file), &room).or(displaced);
             this.0.last_result.lock().unwrap_or_else(PoisonError::into_inner).incomplete = incomplete;
             tracing::info!(file = %file.display(), index, "snapshot saved");
             this.prune(&config).map_err(with_dir_context)?;
@@ -139,13 +146,26 @@ impl Schedule {
         save_task.await.map_err(io::Error::other)?
     }
 
-    /// Removes all but the newest `keep` snapshots, together with their archives.
+    /// Removes all but the newest `keep` snapshots.
     fn prune(&self, config: &SnapshotOptions) -> io::Result<()> {
         let mut snapshots = self.list_snapshots(&config.dir)?;
         snapshots.truncate(snapshots.len().saturating_sub(config.keep.max(1)));
-        snapshots
-            .iter()
-            .try_for_each(|file| ArchiveDir::for_snapshot(file).retain(&[]).and_then(|()| fs::remove_file(file)))
+        snapshots.iter().try_for_each(|file| remove_snapshot(file))
+    }
+
+    /// Removes the oldest snapshots, but never the newest, until another one fits. Says so if fewer than `keep` remain.
+    fn make_room(&self, config: &SnapshotOptions, fits: impl Fn() -> bool) -> io::Result<Option<String>> {
+        let snapshots = self.list_snapshots(&config.dir)?;
+        let mut remaining = snapshots.as_slice();
+        while !fits() {
+            let [oldest, _, ..] = remaining else { return Err(no_room()) };
+            remove_snapshot(oldest)?;
+            remaining = &remaining[1..];
+        }
+        let (kept, keep) = (remaining.len() + 1, config.keep);
+        let is_short = remaining.len() < snapshots.len() && kept < keep;
+        Ok(is_short
+            .then(|| format!("the snapshot was saved, but the disk has room for only {kept} of {keep} snapshots")))
     }
 
     fn newest_snapshot(&self, dir: &Path) -> io::Result<PathBuf> {
@@ -175,18 +195,43 @@ impl Schedule {
     }
 }
 
-/// Saves as many archives as possible, hard-linking those that the previous snapshot has. Returns the last failure.
-fn save_archives(state: &State, blobs: &Blobs, previous: Option<&ArchiveDir>, dir: &ArchiveDir) -> Option<String> {
+fn remove_snapshot(file: &Path) -> io::Result<()> {
+    ArchiveDir::for_snapshot(file).retain(&[]).and_then(|()| fs::remove_file(file))
+}
+
+fn no_room() -> io::Error {
+    io::Error::new(io::ErrorKind::StorageFull, "the control node needs the rest of this disk to accept writes")
+}
+
+/// Saves as many archives as possible: as hard links to one of `sources`, or else as copies from the first. Returns the
+/// last failure.
+fn save_archives(state: &State, sources: &[ArchiveDir], dir: &ArchiveDir, room: &dyn Fn() -> u64) -> Option<String> {
     let mut failure = None;
-    for digest in state.flows().apps().blobs().into_keys() {
-        if previous.is_none_or(|previous| dir.link(previous, digest).is_err())
-            && let Err(error) = dir.copy(&blobs.path(&digest), digest)
-        {
+    for (digest, size) in state.flows().apps().blobs() {
+        if sources.iter().any(|source| dir.link(source, digest).is_ok()) {
+            continue;
+        }
+        let copied = if size <= room() { dir.copy(&sources[0].path(digest), digest) } else { Err(no_room()) };
+        if let Err(error) = copied {
             tracing::error!(%digest, %error, "failed to save an archive with the snapshot");
             failure = Some(format!("the snapshot was saved, but not the archive {digest}: {error}"));
         }
     }
     failure
+}
+
+/// Discards what is written, and counts it.
+struct ByteCount(u64);
+
+impl io::Write for ByteCount {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -211,6 +256,19 @@ mod tests {
         let exists: Vec<bool> = names.iter().map(|name| dir.path().join(name).exists()).collect();
         assert_eq!(exists, [false, true, true, true, true, true]);
         assert_eq!(schedule.newest_snapshot(dir.path()).unwrap().file_name().unwrap(), names[2]);
+    }
+
+    #[test]
+    fn the_oldest_snapshots_make_room_but_the_newest_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = SnapshotOptions { dir: dir.path().to_owned(), interval: RETRY_DELAY, keep: 4 };
+        let schedule = Schedule::new(Some(config.clone()), "prod".to_owned());
+        let files = [1, 2, 3, 4].map(|time| dir.path().join(format!("prod-{time:014}-1.snap")));
+        files.iter().for_each(|file| fs::write(file, "").unwrap());
+        assert_eq!(schedule.make_room(&config, || !files[0].exists()).unwrap(), None);
+        assert!(schedule.make_room(&config, || !files[1].exists()).unwrap().unwrap().contains("only 3 of 4"));
+        assert_eq!(schedule.make_room(&config, || false).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!(files.map(|file| file.exists()), [false, false, false, true]);
     }
 
     #[test]

@@ -125,6 +125,16 @@ impl LiveSessions {
         sessions
     }
 
+    /// Returns a function that lists the peers whose sessions are unencrypted at either end.
+    pub(crate) fn unencrypted_peers(&self) -> Arc<dyn Fn() -> Vec<NodeId> + Send + Sync> {
+        let (peers, table) = (self.peers.clone(), Arc::clone(&self.table));
+        Arc::new(move || {
+            let (controls, table) = (peers.sessions(), lock(&table));
+            let all = controls.iter().chain(table.live.values()).map(Session::peer);
+            all.filter(|peer| peer.carrier.is_plaintext()).map(|peer| peer.node).collect()
+        })
+    }
+
     /// The number of live sessions of workers and clients.
     pub(crate) fn count(&self) -> u64 {
         lock(&self.table).live.len() as u64

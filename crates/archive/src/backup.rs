@@ -63,14 +63,17 @@ impl ArchiveDir {
         copied.inspect_err(|_| drop(fs::remove_file(self.0.join(PARTIAL_FILE_NAME))))
     }
 
-    /// Verifies an archive in `other` and hard-links it into this directory.
+    /// Hard-links an archive of `other` into this directory, if it is intact.
     ///
     /// # Errors
     /// Fails if the archive is missing or corrupt, or the file system does not support hard links.
     pub fn link(&self, other: &Self, digest: Digest) -> io::Result<()> {
-        verify_digest(&other.path(digest), digest)?;
         self.create()?;
-        fs::hard_link(other.path(digest), self.path(digest))?;
+        // The link comes first, so that an archive on another file system is not read in vain.
+        let partial = self.0.join(PARTIAL_FILE_NAME);
+        fs::hard_link(other.path(digest), &partial)?;
+        verify_digest(&partial, digest).inspect_err(|_| drop(fs::remove_file(&partial)))?;
+        fs::rename(partial, self.path(digest))?;
         atomic_file::sync(&self.0)
     }
 

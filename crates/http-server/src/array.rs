@@ -9,6 +9,10 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use longshore_api::topics::NDJSON;
 
+/// An extension of a request that gets its lines as an array. A route that sends text by default then sends lines.
+#[derive(Debug, Clone, Copy)]
+pub struct WantsArray;
+
 const JSON: &str = "application/json";
 
 /// Whether the client accepts JSON but not lines. A stream that is followed has no end, so it cannot be an array.

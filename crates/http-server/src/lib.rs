@@ -22,6 +22,7 @@ mod serve;
 pub mod topics;
 mod upgrade;
 
+pub use array::WantsArray;
 pub use connection::ClientConnection;
 pub use input::{FromBody, Input};
 pub use json::json;

@@ -130,8 +130,11 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
             for path in paths(endpoint.spec, &self.endpoints) {
                 let endpoint = endpoint.clone();
                 let serve = serve.clone();
-                let handler = move |request: Request| {
+                let handler = move |mut request: Request| {
                     let is_array = array::is_requested(&request);
+                    if is_array {
+                        request.extensions_mut().insert(array::WantsArray);
+                    }
                     serve(endpoint, request).map(move |reply| if is_array { array::from_lines(reply) } else { reply })
                 };
                 router = router.route(path, on(method, handler));

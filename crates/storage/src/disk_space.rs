@@ -110,6 +110,20 @@ impl DiskSpace {
         self.free_and_total_bytes().is_none_or(|(free, _)| free >= bytes.saturating_add(self.0.threshold_bytes))
     }
 
+    /// The size of the largest new upload, which must leave as much free above the threshold as it takes.
+    pub fn upload_room(&self) -> Option<u64> {
+        self.free_and_total_bytes().map(|(free, _)| free.saturating_sub(self.0.threshold_bytes) / 2)
+    }
+
+    /// How many bytes housekeeping may write to `dir`, so that the node still accepts writes, or would resume them.
+    /// `None` if `dir` is on another file system.
+    pub fn spare_bytes(&self, dir: &Path) -> Option<u64> {
+        let device = |path: &Path| rustix::fs::stat(path).ok().map(|stat| stat.st_dev);
+        let (free, _) = self.free_and_total_bytes()?;
+        let reserve = self.0.threshold_bytes.saturating_mul(2);
+        (device(dir) == device(&self.0.dir)).then(|| free.saturating_sub(reserve))
+    }
+
     /// Checks whether `bytes` of entries from the leader may be stored. At `Full`, only `GRACE_BYTES` more bytes are
     /// accepted, to cover entries that were already in flight.
     ///

@@ -15,7 +15,7 @@ pub struct Diagnostics {
     pub time_ms: u64,
     /// The base URL of the node's dashboard.
     pub dashboard: Option<String>,
-    /// When the node's certificate expires, in Unix milliseconds.
+    /// When the first certificate in the node's chain expires, in Unix milliseconds.
     pub certificate_expiry_ms: Option<u64>,
     /// Why the last scheduled snapshot failed.
     pub backup_error: Option<StatusMessage>,
@@ -48,6 +48,10 @@ pub struct Diagnostics {
     pub unmanaged: Vec<(NodeId, TaskId)>,
     /// For how long the node was without a quorum, in milliseconds, if it still is or has just regained it.
     pub quorum_gap_ms: Option<u64>,
+    /// The size in bytes of the largest upload that the node's disk has room for.
+    pub upload_room: Option<u64>,
+    /// The nodes that have an unencrypted session with this node, except the workers that it owns.
+    pub unencrypted: Vec<NodeId>,
     /// Whether a list was cut short.
     pub truncated: bool,
 }

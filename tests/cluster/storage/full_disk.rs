@@ -220,3 +220,40 @@ impl Writer {
         (self.count.load(Ordering::SeqCst), gap)
     }
 }
+
+#[test]
+fn scheduled_snapshots_leave_room_for_writes_and_status_says_when_a_deployment_has_none() {
+    let mut cluster = Cluster::prepare(0, Reachability::All);
+    let data = cluster.dir.path().join("control-1");
+    let Some(disk) = or_skip(SmallDisk::mount(&data, DISK_SIZE)) else { return };
+    let config = cluster.dir.path().join("control-1.toml");
+    let snapshots = format!("[snapshots]\nfolder = '{}/saved'\nevery = '200ms'\nkeep = 1000\n", data.display());
+    let text = std::fs::read_to_string(&config).unwrap() + &snapshots + "[limits]\ndisk_low_mib = 4\n";
+    std::fs::write(&config, text).unwrap();
+    cluster.controls[0].start(&["--bootstrap=force"]);
+    let put = |key: &str, size: usize| match call(cluster.socket(0), "PUT", &format!("/v1/kv/{key}"), &vec![1; size])? {
+        response if response.status < 300 => Ok(()),
+        response => Err(body_text(&response)),
+    };
+    wait_for("the first write", || put("large", 1 << 20));
+    let app = cluster.dir.path().join("till");
+    crate::harness::apps::write(&app, "till", &format!("#!/bin/sh\n#{}\n", "x".repeat(6 << 20)));
+    cluster.cli(0).text(&["app", "deploy", app.to_str().unwrap()]);
+    disk.fill_leaving(12 << 20);
+    wait_for("the problems", || {
+        let status = cluster.cli(0).get("/v1/problems")?.to_string();
+        let is_said = status.contains("of 1000 snapshots") && status.contains("backup_failed");
+        if is_said { Ok(()) } else { Err(status) }
+    });
+    assert!(disk.free_bytes() > 6 << 20, "{} bytes are free", disk.free_bytes());
+    put("price", 1).unwrap();
+
+    // A disk that is less than 90% full is not low by itself.
+    disk.remove_ballast();
+    std::fs::write(app.join("image"), vec![0; 30 << 20]).unwrap();
+    cluster.cli(0).text(&["app", "deploy", app.to_str().unwrap()]);
+    wait_for("the warning", || {
+        let status = cluster.cli(0).get("/v1/problems")?.to_string();
+        if status.contains("too little disk space for another version of till") { Ok(()) } else { Err(status) }
+    });
+}

@@ -9,7 +9,7 @@ use longshore_api::Lines;
 use longshore_api::logs::{self, LogEntry, LogFollow, LogFormat, LogQuery};
 use longshore_http::follow::{Feed, ReadResult, StreamBuilder, write_line};
 use longshore_http::logs::{parse_filter, parse_line};
-use longshore_http::{Input, Problem, Reply};
+use longshore_http::{Input, Problem, Reply, WantsArray};
 use longshore_wire::log::LogLine;
 use longshore_wire::{Code, Failure, NodeId};
 
@@ -84,6 +84,8 @@ async fn instance_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Line
 async fn task_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<LogEntry>>, Problem> {
     let site: Site = input.extension();
     let CallerName(caller) = input.extension();
+    let wants_array = input.parts.extensions.get::<WantsArray>().is_some();
+    let default_format = if wants_array { LogFormat::Json } else { LogFormat::Text };
     let Input { path: [task], query, .. } = input;
     let state = site.view(api.read_best_effort().await);
     let task = state.nodes().resolve_task(&task)?;
@@ -100,7 +102,7 @@ async fn task_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<Lo
         Some(LogContent::Unreachable(failure)) if !waits_for_worker => Err(failure.clone().into()),
         Some(LogContent::Unsupported(failure)) => Err(failure.clone().into()),
         _ if !exists && !reader.has_found_log() => Err(not_found().into()),
-        _ => Ok(respond(reader, first_items, query.format.unwrap_or(LogFormat::Text), &api)),
+        _ => Ok(respond(reader, first_items, query.format.unwrap_or(default_format), &api)),
     }
 }
 

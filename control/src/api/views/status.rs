@@ -46,7 +46,7 @@ impl Group {
     }
 }
 
-fn is_unencrypted(worker: &Node) -> bool {
+fn has_unencrypted_transport(worker: &Node) -> bool {
     let transport = worker.via.as_ref().and_then(|via| via.transport.parse::<longshore_wire::Transport>().ok());
     transport.is_some_and(|transport| !transport.is_encrypted())
 }
@@ -84,11 +84,15 @@ impl<'a> Viewer<'a> {
         for (state, worst) in tasks.iter().filter_map(|(task, state)| Some((state, self.scan.worst_of_task(task)?))) {
             count_affected(&mut affected_tasks, worst, state);
         }
+        let unencrypted = BTreeSet::from_iter(inputs.diagnostics.values().flatten().flat_map(|it| &it.unencrypted));
+        let is_unencrypted = |worker: &&&Node| has_unencrypted_transport(worker) || unencrypted.contains(&worker.id);
+        let unencrypted_controls = inputs.controls.iter().filter(|id| unencrypted.contains(id) && !self.is_site());
         Status {
             quorum: inputs.quorum,
             control_nodes: if self.is_site() { BTreeMap::new() } else { tally(controls) },
             workers: tally(self.workers.keys().map(|worker| self.worker_state(*worker))),
-            unencrypted_workers: self.workers.values().filter(|worker| is_unencrypted(worker)).count(),
+            unencrypted_workers: self.workers.values().filter(is_unencrypted).count(),
+            unencrypted_control_nodes: unencrypted_controls.count(),
             tasks: tally(tasks.iter().map(|(_, state)| state)),
             affected_workers,
             affected_tasks,

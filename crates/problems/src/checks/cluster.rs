@@ -20,6 +20,8 @@ const TOKEN_NOTICE_MS: u64 = 7 * DAY_MS;
 /// A token with a shorter lifetime is meant to expire.
 const MIN_TOKEN_LIFETIME_MS: u64 = 28 * DAY_MS;
 
+const FREE_SPACE_ADVICE: &str = "Free some space on that disk, or enlarge it";
+
 pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     if !inputs.quorum {
         let message = "No quorum: this control node cannot reach a majority of the voters";
@@ -65,7 +67,10 @@ fn check_control(inputs: &Inputs, id: NodeId, title: &str) -> Vec<Finding> {
         findings.push(Finding::fixed(Kind::ControlNodeOutdated, message, upgrade_advice));
     }
     match inputs.diagnostics.get(&id) {
-        Some(Ok(report)) => check_report(inputs, report, title, &mut findings),
+        Some(Ok(report)) => {
+            check_upload_room(&inputs.state, report, title, &mut findings);
+            check_report(inputs, report, title, &mut findings);
+        }
         other => {
             let failure = other.and_then(|result| result.as_ref().err());
             let is_old = failure.is_some_and(|failure| failure.code == Code::Unsupported);
@@ -98,7 +103,7 @@ fn check_level(state: &State, findings: &mut Vec<Finding>) {
 
 fn check_health(inputs: &Inputs, health: &NodeHealth, title: &str, findings: &mut Vec<Finding>) {
     let level = health.disk_total.zip(health.disk_free).and_then(|(total, free)| DiskLevel::of(total, free));
-    let advice = "Free some space on that disk, or enlarge it";
+    let advice = FREE_SPACE_ADVICE;
     let free = health.disk_free.map(format_free_space);
     if health.disk_short || level == Some(DiskLevel::Full) {
         findings.push(
@@ -112,6 +117,19 @@ fn check_health(inputs: &Inputs, health: &NodeHealth, title: &str, findings: &mu
     if lag > MAX_LAG_ENTRIES {
         let advice = "If it does not catch up, check its disk and its network; see `longshore cluster status`";
         findings.push(Finding::fixed(Kind::ControlNodeLagging, format!("{title} is {lag} log entries behind"), advice));
+    }
+}
+
+fn check_upload_room(state: &State, report: &Diagnostics, title: &str, findings: &mut Vec<Finding>) {
+    let is_reported = findings.iter().any(|finding| matches!(finding.kind, Kind::DiskLow | Kind::DiskFull));
+    if !is_reported
+        && let Some(room) = report.upload_room
+        && let Some((app, size)) = state.flows().apps().largest().filter(|(_, size)| *size > room)
+    {
+        let message = format!("{title} has too little disk space for another version of {app}");
+        let detail =
+            format!("It accepts uploads of up to {} MiB, and the app has {} MiB", room >> 20, size.div_ceil(1 << 20));
+        findings.push(Finding::fixed(Kind::DiskLow, message, FREE_SPACE_ADVICE).detail(detail));
     }
 }
 
@@ -133,7 +151,8 @@ fn check_report(inputs: &Inputs, report: &Diagnostics, title: &str, findings: &m
     {
         let has_expired = expiry_ms <= inputs.now_ms;
         let message = format!("{title}: its certificate {}", if has_expired { "has expired" } else { "expires soon" });
-        let finding = Finding::fixed(Kind::CertificateExpiring, message, "Renew the certificate in `tls.cert_file`");
+        let advice = "Renew the certificates in `tls.cert_file`. Keep the CA, or the key and subject of a self-signed one, because offline machines trust no other";
+        let finding = Finding::fixed(Kind::CertificateExpiring, message, advice);
         findings.push(finding.critical_if(has_expired).detail(format!("Valid until {}", format_time(expiry_ms))));
     }
     if let Some(offset_ms) = clock_skew_ms(report.time_ms, inputs.now_ms) {
@@ -211,14 +230,24 @@ fn check_access(inputs: &Inputs, findings: &mut Vec<Finding>) {
         let finding = Finding::fixed(Kind::AdmissionWaiting, message, advice).detail(list_names(&names));
         findings.push(Finding { subject: Subject::Worker, amount: names.len(), ..finding });
     }
-    for token in inputs.state.auth().tokens().filter(|token| token.join.is_none()) {
+    for token in inputs.state.auth().tokens().filter(|token| token.join.as_ref().is_none_or(|it| it.used < it.uses)) {
         if let Some(expires_ms) = token.expires_ms
             && (inputs.now_ms..inputs.now_ms + TOKEN_NOTICE_MS).contains(&expires_ms)
             && expires_ms.saturating_sub(token.created_ms) >= MIN_TOKEN_LIFETIME_MS
         {
             // Only admins may list tokens, so this names none.
-            let message = format!("An API token expires at {}", format_time(expires_ms));
-            let advice = "Find it with `longshore token list`, create its successor, and revoke it";
+            let (noun, advice) = match &token.join {
+                None => ("An API token", "Find it with `longshore token list`, create its successor, and revoke it"),
+                Some(grant) if grant.hold => (
+                    "A join token",
+                    "Put a new token into new images. Revoke the old one only when no spare has it: until then, its machines can still ask for admission",
+                ),
+                Some(_) => (
+                    "A join token",
+                    "Find it with `longshore token list`. Start the spares that have it before then, or give them a token with --hold",
+                ),
+            };
+            let message = format!("{noun} expires at {}", format_time(expires_ms));
             findings.push(Finding::fixed(Kind::TokenExpiring, message, advice));
         }
     }
