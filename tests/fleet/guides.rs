@@ -79,7 +79,7 @@ fn the_guide_to_changing_a_fleet_works_as_written() {
 /// directory that `init` wrote to. The recovery page is then applied to that cluster.
 #[test]
 fn the_production_guide_produces_a_cluster_that_the_recovery_page_restores() {
-    if !has_executables(&["openssl"]) {
+    if !has_executables(&["openssl", "restic"]) {
         return;
     }
     let Some(mut machine) = Machine::new() else { return };
@@ -93,9 +93,11 @@ fn the_production_guide_produces_a_cluster_that_the_recovery_page_restores() {
     let with_certificate = |name: &str, command: &str| {
         let discovery = "LONGSHORE_CLUSTER__DISCOVERY='longshore://127.0.0.1:443;transport=wss'";
         let tls = format!("LONGSHORE_TLS__CERT_FILE=$PWD/{name}.crt LONGSHORE_TLS__KEY_FILE=$PWD/{name}.key");
-        format!("env {discovery} {tls} longshore {command} -c etc/longshore/control.toml")
+        format!(
+            "env {discovery} {tls} LONGSHORE_SNAPSHOTS__EVERY=1s LONGSHORE_SNAPSHOTS__KEEP=1000 longshore {command} -c etc/longshore/control.toml"
+        )
     };
-    machine.retry("openssl req -x509 -newkey ed25519 -nodes -subj /CN=ca -keyout ca.key -out ca.crt");
+    machine.retry("cp ca.pem ca.crt");
     for (name, command, is_ca) in [("api", "config check", false), ("ca", "config check", true), ("ca", "doctor", true)]
     {
         let message = stderr(&machine.run(&with_certificate(name, command)));
@@ -119,7 +121,36 @@ fn the_production_guide_produces_a_cluster_that_the_recovery_page_restores() {
     machine.retry("longshore --context prod node list --where 'site=berlin && state=ready' | grep worker-1");
     let plain = stderr(&machine.run("longshore --api http://127.0.0.1:8138 node list"));
     assert!(plain.contains("write https://"), "{plain}");
+
+    // A machine that knows only the CA accepts the renewed certificate.
+    let serial = "sh -c 'openssl s_client -connect 127.0.0.1:8138 2>/dev/null | openssl x509 -noout -serial'";
+    let old_serial = machine.retry(serial);
+    machine.retry(&find_command("guides/production.md", "openssl req -x509 -CA"));
+    machine.retry(&format!("{serial} | grep -v {old_serial}"));
+    machine.retry("longshore --context prod node list");
     recovery::follow_recovery_page(&mut machine, &control_service);
+}
+
+#[test]
+fn a_self_signed_certificate_is_renewed_for_machines_that_trust_it() {
+    if !has_executables(&["openssl"]) {
+        return;
+    }
+    let Some(mut machine) = Machine::new() else { return };
+    let extensions = "-addext basicConstraints=critical,CA:FALSE -addext subjectAltName=IP:127.0.0.1";
+    machine.retry(&format!(
+        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=prod -keyout api.key -out old.crt {extensions}"
+    ));
+    machine.retry("cp old.crt api.crt");
+    machine.retry(&find_command("reference/configuration.md", "openssl x509"));
+    assert!(!machine.run("cmp api.crt old.crt").status.success());
+    machine.retry("longshore init prod --cluster prod");
+    let tls = "LONGSHORE_API__TLS=on LONGSHORE_TLS__CERT_FILE=$PWD/api.crt LONGSHORE_TLS__KEY_FILE=$PWD/api.key";
+    machine.start(&format!("env {tls} longshore run -c prod/control.toml --bootstrap"));
+    let token = machine.retry("longshore token create image --scope join --hold | grep -o 'lsj_[^ ]*'");
+    machine.retry(&format!(
+        "longshore join 'longshore://127.0.0.1:8143;transport=wss' --ca-file old.crt --dir spare --token {token}"
+    ));
 }
 
 #[test]

@@ -9,13 +9,30 @@ fn documented(prefix: &str) -> String {
     find_command("topics/recovery.md", prefix).replace(" /etc/", " etc/")
 }
 
-/// Starts a flow for the guide's site and saves a snapshot, before the site's worker joins.
+/// Returns a command of the production guide for its backups, with a repository on the simulated machine.
+fn restic(subcommand: &str) -> String {
+    let command = find_command("guides/production.md", &format!("restic {subcommand}"));
+    format!("env RESTIC_REPOSITORY=copy RESTIC_PASSWORD=test {command}")
+}
+
+/// Starts a flow for the guide's site and copies the scheduled snapshots, before the site's worker joins.
 pub(super) fn start_till_and_save_snapshot(machine: &Machine) {
     apps::write(&machine.dir.path().join("till"), "till", "#!/bin/sh\nexec sleep 300\n");
     machine.retry("longshore app deploy till");
     machine.retry("longshore flow start till --where site=berlin");
     machine.retry("longshore kv put price 4.20");
-    machine.retry("longshore snapshot save cluster.snap");
+    let newest = machine.retry("ls /var/lib/longshore/snapshots | grep 'snap$' | tail -1 | grep .");
+    // The second snapshot after that has started after the write, and is complete once a third exists.
+    let later = machine.retry(&format!(
+        "ls /var/lib/longshore/snapshots | grep 'snap$' | awk '$0 > \"{newest}\"' | sed -n '2h;3{{x;p}}' | grep ."
+    ));
+    machine.retry("env RESTIC_PASSWORD=test restic init -r copy");
+    machine.retry(&restic("backup"));
+    machine.retry(&restic("forget"));
+    machine.retry(&restic("restore"));
+    for suffix in ["", ".archives"] {
+        machine.retry(&format!("mv restored/var/lib/longshore/snapshots/{later}{suffix} cluster.snap{suffix}"));
+    }
 }
 
 /// Restores the snapshot, and then recovers the restored node. `control_service` starts the control node, which is the
