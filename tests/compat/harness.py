@@ -199,6 +199,10 @@ class Cluster:
     def uri(self, number=1):
         return f"longshore://{self.subnet}.{number}:8139;transport=tls"
 
+    def listeners(self, number: str) -> str:
+        """Returns the `[[listen]]` tables of a control node."""
+        return f'[[listen]]\nuri = "{self.uri(number)}"\n'
+
     def add(self, name, binary, *flags, settings=None):
         """Configures a node, starts it, and waits until it is ready."""
         node = self.launch(name, binary, *flags, settings=settings)
@@ -224,7 +228,7 @@ class Cluster:
             keys |= {"worker.exec": "any", "worker.files": [str(self.dir / "inbox")]}
         text = "".join(f"{key} = {json.dumps(value)}\n" for key, value in (keys | (settings or {})).items())
         if role == "control":
-            text += f'[[listen]]\nuri = "{self.uri(name[1:])}"\n'
+            text += self.listeners(name[1:])
         (self.dir / f"{name}.toml").write_text(text)
         node = self.nodes[name] = Node(self, name, binary)
         node.start(*flags)

@@ -11,6 +11,7 @@ import unittest
 from pathlib import Path
 
 import engine
+import network
 from harness import TIMEOUT, Cluster, binary_from_env, feature_level, release, wait_for
 from tour import MIN_READY_LEVEL, Tour, recorded_shapes
 
@@ -443,6 +444,39 @@ class Upgrades(unittest.TestCase):
             cluster.wait_tasks("stack", "running")
             self.assertEqual(docker.shell("docker exec $(docker ps -aq) ls /db"), "sale")
             cluster.text("flow stop stack --wait")
+
+
+class Networks(unittest.TestCase):
+    def upgrade(self, cluster: Cluster) -> None:
+        workers = [name for name in cluster.nodes if name.startswith("w")]
+        # The second round starts from what the new release has stored.
+        for _ in range(2):
+            for node in cluster.nodes.values():
+                node.restart(NEW)
+            wait_for("a write", lambda: cluster.api("PUT /v1/kv/restarted", "yes"))
+            wait_for("every worker", lambda: cluster.text("exec --all -- echo up").count("| up") == len(workers))
+
+    def wait_unencrypted(self, cluster: Cluster, workers: int, control_nodes: int) -> None:
+        def counted() -> bool:
+            status = cluster.json("status")
+            self.assertEqual((status["workers"], status["control_nodes"]), ({"ready": workers}, {"connected": 3}))
+            self.assertEqual(status["unencrypted_workers"], workers)
+            self.assertEqual(status["unencrypted_control_nodes"], control_nodes)
+            return True
+
+        wait_for("status to count the unencrypted sessions", counted)
+
+    def test_upgrade_on_plaintext_naptr_records(self) -> None:
+        with network.on_plaintext_records(NEW, OLD) as cluster:
+            self.upgrade(cluster)
+            wait_for("a tunnel", lambda: "tunnel" in {node.get("transport") for node in cluster.api("GET /v1/nodes")})
+            self.wait_unencrypted(cluster, workers=4, control_nodes=3)
+
+    @unittest.skipUnless(network.HAPROXY, "needs HAProxy")
+    def test_upgrade_behind_a_balancer_that_terminates_tls(self) -> None:
+        with network.behind_balancer(NEW, OLD) as cluster:
+            self.upgrade(cluster)
+            self.wait_unencrypted(cluster, workers=2, control_nodes=0)
 
 
 def closed_window():
