@@ -15,7 +15,8 @@ MEMORY, DESCRIPTORS, FILES, SNAPSHOTS = "KiB of memory", "descriptors", "KiB of 
 # The event history, the Raft log and the tasks' logs are limited by size alone, and three sites reach none of those
 # limits in three years. So they are only reported, and a figure may grow by the copies of the history that it contains.
 HISTORY, LOGS = "KiB of history", "KiB of logs"
-HISTORY_COPIES = {MEMORY: 1, SNAPSHOTS: KEPT_SNAPSHOTS}
+# For memory, this is the factor in "Sizing a control node" in docs/reference/limits.md.
+HISTORY_COPIES = {MEMORY: 2, SNAPSHOTS: KEPT_SNAPSHOTS}
 # Removed archives stay for a few real seconds, which are days here.
 FILES_SLACK_KIB = 64
 # The cache of differences has three files open for each of its 32 pairs of versions, for five real minutes.

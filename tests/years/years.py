@@ -46,7 +46,8 @@ class Years:
             240 + 426: lambda: self.come_back("kiel"),
             850: lambda: self.leave("kiel"),
             855: lambda: self.replace("kiel"),
-            950: lambda: self.shop.thaw("ulm"),
+            # Late, so that the site is measured in the same state each year.
+            1080: lambda: self.shop.thaw("ulm"),
         }
         for day in range(QUARTER_DAYS - REGRET_DAYS, DAYS, QUARTER_DAYS):
             self.events |= {day: self.spoil_backup, day + REGRET_DAYS: self.roll_back}
