@@ -180,10 +180,9 @@ async fn create(remote: &Remote, args: &Create) -> anyhow::Result<()> {
             );
         }
         if args.hold {
-            output::message(&format!(
-                "Its machines wait for `longshore node admit`. For an image, add --at-boot; a machine that first boots after {} cannot join (see --expires).",
-                cell(&created.info.expires.map(output::format_timestamp))
-            ));
+            output::message(
+                "Its machines wait for `longshore node admit`, also after its expiry, until it is used up or revoked. For an image, add --at-boot.",
+            );
         }
         return output::line(&command);
     }

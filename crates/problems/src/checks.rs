@@ -8,6 +8,7 @@ mod queue;
 mod services;
 mod sites;
 mod tasks;
+mod tokens;
 mod waits;
 mod workers;
 

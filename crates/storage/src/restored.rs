@@ -58,7 +58,10 @@ impl RestoreReview {
             .webhooks()
             .iter()
             .filter(|webhook| matches!(&webhook.target, StoredTarget::Sealed(sealed) if lacks_key(sealed)));
-        let tokens = state.auth().tokens().filter(|token| token.expires_ms.is_none_or(|expires| expires > now_ms));
+        let tokens = state.auth().tokens().filter(|token| {
+            token.expires_ms.is_none_or(|expires| expires > now_ms)
+                || token.join.as_ref().is_some_and(|grant| state.auth().outlives_expiry(grant))
+        });
         let unrevoked = state.auth().credentials().filter(|credential| credential.revoked_ms.is_none());
         let credentials = unrevoked.map(|credential| ValidCredential {
             name: credential.name.clone(),

@@ -16,9 +16,6 @@ const QUOTA_WARNING_PERCENT: u64 = 90;
 const MAX_CONSUMER_LAG: u64 = 10_000;
 /// Writes are rejected before the last byte of a quota is used.
 const QUOTA_FULL_PERCENT: u64 = 99;
-const TOKEN_NOTICE_MS: u64 = 7 * DAY_MS;
-/// A token with a shorter lifetime is meant to expire.
-const MIN_TOKEN_LIFETIME_MS: u64 = 28 * DAY_MS;
 
 const FREE_SPACE_ADVICE: &str = "Free some space on that disk, or enlarge it";
 
@@ -47,7 +44,8 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     check_keys(inputs, findings);
     check_webhooks(&inputs.state, findings);
     check_storage(&inputs.state, findings);
-    check_access(inputs, findings);
+    check_admissions(inputs, findings);
+    super::tokens::check(inputs.state.auth().tokens(), inputs.now_ms, findings);
 }
 
 fn check_control(inputs: &Inputs, id: NodeId, title: &str) -> Vec<Finding> {
@@ -221,7 +219,7 @@ fn check_storage(state: &State, findings: &mut Vec<Finding>) {
     }
 }
 
-fn check_access(inputs: &Inputs, findings: &mut Vec<Finding>) {
+fn check_admissions(inputs: &Inputs, findings: &mut Vec<Finding>) {
     let waiting = inputs.state.auth().admissions().filter(|admission| admission.is_waiting());
     let names: Vec<_> = waiting.map(|admission| admission.ticket.name.clone()).collect();
     if !names.is_empty() {
@@ -229,27 +227,6 @@ fn check_access(inputs: &Inputs, findings: &mut Vec<Finding>) {
         let advice = "See why with `longshore node waiting`, then admit them with `longshore node admit`";
         let finding = Finding::fixed(Kind::AdmissionWaiting, message, advice).detail(list_names(&names));
         findings.push(Finding { subject: Subject::Worker, amount: names.len(), ..finding });
-    }
-    for token in inputs.state.auth().tokens().filter(|token| token.join.as_ref().is_none_or(|it| it.used < it.uses)) {
-        if let Some(expires_ms) = token.expires_ms
-            && (inputs.now_ms..inputs.now_ms + TOKEN_NOTICE_MS).contains(&expires_ms)
-            && expires_ms.saturating_sub(token.created_ms) >= MIN_TOKEN_LIFETIME_MS
-        {
-            // Only admins may list tokens, so this names none.
-            let (noun, advice) = match &token.join {
-                None => ("An API token", "Find it with `longshore token list`, create its successor, and revoke it"),
-                Some(grant) if grant.hold => (
-                    "A join token",
-                    "Put a new token into new images. Revoke the old one only when no spare has it: until then, its machines can still ask for admission",
-                ),
-                Some(_) => (
-                    "A join token",
-                    "Find it with `longshore token list`. Start the spares that have it before then, or give them a token with --hold",
-                ),
-            };
-            let message = format!("{noun} expires at {}", format_time(expires_ms));
-            findings.push(Finding::fixed(Kind::TokenExpiring, message, advice));
-        }
     }
 }
 

@@ -201,7 +201,7 @@ impl Auth {
     }
 
     /// Whether machines can still use an expired token. An image stays on the shelf for years, and its token admits nobody.
-    pub(super) fn outlives_expiry(&self, grant: &JoinGrant) -> bool {
+    pub fn outlives_expiry(&self, grant: &JoinGrant) -> bool {
         grant.hold && grant.used < grant.uses && self.nodes.level() >= LONG_LIFE
     }
 

@@ -130,6 +130,7 @@ impl<'a> Candidate<'a> {
         let is_of_task = level >= RIGHTS && who.starts_with("app:");
         let node = if who == CLUSTER_ACTOR || is_of_task { field("\"node\":\"") } else { "" };
         let bytes = Topics::stored_bytes(record);
+        // A match in users' JSON can change only which of their own events go first.
         let subject = (level >= LONG_LIFE).then(|| (field("\"instance\":\""), json.contains("\"failed\":true")));
         Self {
             offset: record.offset,
