@@ -12,9 +12,11 @@ use longshore_api::snapshots::SnapshotSchedule;
 use longshore_archive::ArchiveDir;
 use longshore_state::State;
 use longshore_storage::saved_snapshot;
+use std::collections::HashMap;
 use std::fs;
 use std::future::pending;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -84,6 +86,13 @@ impl Schedule {
             sleep(self.time_until_due(&config)).await;
             let result = self.save(&group, &config, blobs.clone()).await;
             self.record_result(result.map(Some));
+            if self.0.last_result.lock().unwrap_or_else(PoisonError::into_inner).incomplete.is_some() {
+                // The store replaces a corrupt archive once it has noticed it.
+                let archives = group.state().flows().apps().blobs();
+                for digest in archives.into_keys() {
+                    blobs.verify(digest).await;
+                }
+            }
         }
     }
 
@@ -128,16 +137,15 @@ impl Schedule {
             fs::create_dir_all(&config.dir).map_err(with_dir_context)?;
             let file = config.dir.join(&name);
             let previous = this.newest_snapshot(&config.dir).ok().map(|file| ArchiveDir::for_snapshot(&file));
-            let room = || blobs.disk().spare_bytes(&config.dir).unwrap_or(u64::MAX);
+            let shortfall = |bytes| blobs.disk().shortfall(&config.dir, bytes);
             let mut size = ByteCount(0);
-            if room() < u64::MAX {
-                saved_snapshot::write(&state, applied, &mut size)?;
-            }
-            let displaced = this.make_room(&config, || size.0 <= room()).map_err(with_dir_context)?;
+            saved_snapshot::write(&state, applied, &mut size)?;
+            let displaced = this.make_room(&config, shortfall(size.0)).map_err(with_dir_context)?;
             // Write the state first: archives can be deployed again, and must not use up the space that it needs.
             saved_snapshot::write_file(&state, applied, &config.dir, &name).map_err(with_dir_context)?;
             let sources = Vec::from_iter([blobs.archive_dir()].into_iter().chain(previous));
-            let incomplete = save_archives(&state, &sources, &ArchiveDir::for_snapshot(&file), &room).or(displaced);
+            let incomplete =
+                save_archives(&state, &sources, &ArchiveDir::for_snapshot(&file), &shortfall).or(displaced);
             this.0.last_result.lock().unwrap_or_else(PoisonError::into_inner).incomplete = incomplete;
             tracing::info!(file = %file.display(), index, "snapshot saved");
             this.prune(&config).map_err(with_dir_context)?;
@@ -153,17 +161,24 @@ impl Schedule {
         snapshots.iter().try_for_each(|file| remove_snapshot(file))
     }
 
-    /// Removes the oldest snapshots, but never the newest, until another one fits. Says so if fewer than `keep` remain.
-    fn make_room(&self, config: &SnapshotOptions, fits: impl Fn() -> bool) -> io::Result<Option<String>> {
+    /// Frees `bytes` by removing the oldest snapshots, but never the newest, and none if that would not be enough. Says
+    /// so if fewer than `keep` remain.
+    fn make_room(&self, config: &SnapshotOptions, bytes: u64) -> io::Result<Option<String>> {
         let snapshots = self.list_snapshots(&config.dir)?;
-        let mut remaining = snapshots.as_slice();
-        while !fits() {
-            let [oldest, _, ..] = remaining else { return Err(no_room()) };
-            remove_snapshot(oldest)?;
-            remaining = &remaining[1..];
+        let (mut count, mut freed, mut links) = (0, 0, HashMap::<u64, u64>::new());
+        while freed < bytes {
+            let [oldest, _, ..] = &snapshots[count..] else { return Err(no_room()) };
+            let archives = fs::read_dir(ArchiveDir::for_snapshot(oldest).0).into_iter().flatten().flatten();
+            for file in archives.map(|entry| entry.metadata()).chain([oldest.metadata()]).flatten() {
+                let removed_links = links.entry(file.ino()).or_default();
+                *removed_links += 1;
+                freed += if *removed_links == file.nlink() { file.len() } else { 0 };
+            }
+            count += 1;
         }
-        let (kept, keep) = (remaining.len() + 1, config.keep);
-        let is_short = remaining.len() < snapshots.len() && kept < keep;
+        snapshots[..count].iter().try_for_each(|file| remove_snapshot(file))?;
+        let (kept, keep) = (snapshots.len() - count + 1, config.keep);
+        let is_short = count > 0 && kept < keep;
         Ok(is_short
             .then(|| format!("the snapshot was saved, but the disk has room for only {kept} of {keep} snapshots")))
     }
@@ -172,14 +187,16 @@ impl Schedule {
         self.list_snapshots(dir)?.pop().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// Lists this cluster's snapshot files, oldest first.
+    /// Lists this cluster's snapshot files, oldest first. One from the future was saved under a wrong clock, and counts
+    /// as old.
     fn list_snapshots(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         let mut snapshots = Vec::new();
         for entry in fs::read_dir(dir)? {
             snapshots.push(entry?.path());
         }
         snapshots.retain(|path| self.parse_timestamp(path).is_some());
-        snapshots.sort_by_cached_key(|path| self.parse_timestamp(path));
+        let now_ms = now_ms();
+        snapshots.sort_by_cached_key(|path| self.parse_timestamp(path).map(|time_ms| (time_ms <= now_ms, time_ms)));
         Ok(snapshots)
     }
 
@@ -205,13 +222,18 @@ fn no_room() -> io::Error {
 
 /// Saves as many archives as possible: as hard links to one of `sources`, or else as copies from the first. Returns the
 /// last failure.
-fn save_archives(state: &State, sources: &[ArchiveDir], dir: &ArchiveDir, room: &dyn Fn() -> u64) -> Option<String> {
+fn save_archives(
+    state: &State,
+    sources: &[ArchiveDir],
+    dir: &ArchiveDir,
+    shortfall: &dyn Fn(u64) -> u64,
+) -> Option<String> {
     let mut failure = None;
     for (digest, size) in state.flows().apps().blobs() {
         if sources.iter().any(|source| dir.link(source, digest).is_ok()) {
             continue;
         }
-        let copied = if size <= room() { dir.copy(&sources[0].path(digest), digest) } else { Err(no_room()) };
+        let copied = if shortfall(size) == 0 { dir.copy(&sources[0].path(digest), digest) } else { Err(no_room()) };
         if let Err(error) = copied {
             tracing::error!(%digest, %error, "failed to save an archive with the snapshot");
             failure = Some(format!("the snapshot was saved, but not the archive {digest}: {error}"));
@@ -250,11 +272,12 @@ mod tests {
             "prod-00000000000000-1.snap.tmp",
             "prod-2-00000000000001-1.snap",
             "precious.snap",
+            "prod-99999999999999-1.snap",
         ];
         names.iter().for_each(|name| fs::write(dir.path().join(name), "").unwrap());
         schedule.prune(&config).unwrap();
         let exists: Vec<bool> = names.iter().map(|name| dir.path().join(name).exists()).collect();
-        assert_eq!(exists, [false, true, true, true, true, true]);
+        assert_eq!(exists, [false, true, true, true, true, true, false]);
         assert_eq!(schedule.newest_snapshot(dir.path()).unwrap().file_name().unwrap(), names[2]);
     }
 
@@ -264,10 +287,10 @@ mod tests {
         let config = SnapshotOptions { dir: dir.path().to_owned(), interval: RETRY_DELAY, keep: 4 };
         let schedule = Schedule::new(Some(config.clone()), "prod".to_owned());
         let files = [1, 2, 3, 4].map(|time| dir.path().join(format!("prod-{time:014}-1.snap")));
-        files.iter().for_each(|file| fs::write(file, "").unwrap());
-        assert_eq!(schedule.make_room(&config, || !files[0].exists()).unwrap(), None);
-        assert!(schedule.make_room(&config, || !files[1].exists()).unwrap().unwrap().contains("only 3 of 4"));
-        assert_eq!(schedule.make_room(&config, || false).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        files.iter().for_each(|file| fs::write(file, [0; 10]).unwrap());
+        assert_eq!(schedule.make_room(&config, 31).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!(schedule.make_room(&config, 10).unwrap(), None);
+        assert!(schedule.make_room(&config, 11).unwrap().unwrap().contains("only 2 of 4"));
         assert_eq!(files.map(|file| file.exists()), [false, false, false, true]);
     }
 

@@ -39,6 +39,8 @@ impl ArchiveDir {
     /// Fails if the directory or the file cannot be created.
     pub fn create_partial(&self) -> io::Result<File> {
         self.create()?;
+        // A leftover may be a hard link, whose content must stay.
+        let _ = fs::remove_file(self.0.join(PARTIAL_FILE_NAME));
         atomic_file::create(&self.0.join(PARTIAL_FILE_NAME), PRIVATE_MODE)
     }
 

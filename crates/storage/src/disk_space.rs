@@ -115,13 +115,16 @@ impl DiskSpace {
         self.free_and_total_bytes().map(|(free, _)| free.saturating_sub(self.0.threshold_bytes) / 2)
     }
 
-    /// How many bytes housekeeping may write to `dir`, so that the node still accepts writes, or would resume them.
-    /// `None` if `dir` is on another file system.
-    pub fn spare_bytes(&self, dir: &Path) -> Option<u64> {
+    /// How many bytes are missing for housekeeping to write `bytes` to `dir`, so that the node still accepts writes, or
+    /// would resume them. None are if `dir` is on another file system.
+    pub fn shortfall(&self, dir: &Path, bytes: u64) -> u64 {
         let device = |path: &Path| rustix::fs::stat(path).ok().map(|stat| stat.st_dev);
-        let (free, _) = self.free_and_total_bytes()?;
-        let reserve = self.0.threshold_bytes.saturating_mul(2);
-        (device(dir) == device(&self.0.dir)).then(|| free.saturating_sub(reserve))
+        match self.free_and_total_bytes() {
+            Some((free, _)) if device(dir) == device(&self.0.dir) => {
+                self.0.threshold_bytes.saturating_mul(2).saturating_add(bytes).saturating_sub(free)
+            }
+            _ => 0,
+        }
     }
 
     /// Checks whether `bytes` of entries from the leader may be stored. At `Full`, only `GRACE_BYTES` more bytes are
