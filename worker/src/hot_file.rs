@@ -43,8 +43,10 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
 fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = File::options().write(true).create(true).truncate(false).mode(PRIVATE_MODE).open(path)?;
     let old_size = usize::try_from(file.metadata()?.len()).unwrap_or_default();
+    let size = content.len().next_multiple_of(BLOCK_BYTES).max(old_size);
     let mut padded = content.to_vec();
-    padded.resize(content.len().next_multiple_of(BLOCK_BYTES).max(old_size), b' ');
+    // The reserve knows its own files by their size, and would collect this one.
+    padded.resize(if size == reserve::SPARE_FILE_BYTES { size + BLOCK_BYTES } else { size }, b' ');
     file.write_all(&padded)?;
     file.sync_data()
 }
@@ -60,7 +62,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("guard.json");
         let mut files = Vec::new();
-        for (number, length) in [10, 9000, 1, 5000, 0, 3, 4, 5].into_iter().enumerate() {
+        for (number, length) in [10, 13_000, 1, 5000, 0, 3, 4, 5].into_iter().enumerate() {
             let text = "x".repeat(length);
             write(&path, &serde_json::to_vec(&text).unwrap()).unwrap();
             assert_eq!(serde_json::from_slice::<String>(&fs::read(&path).unwrap()).unwrap(), text);

@@ -18,7 +18,7 @@ const RESERVE_DIR: &str = "reserve";
 /// The subdirectory of the data directory with what `node configure` has set. That is how one gets to free a full disk.
 pub const OVERLAY_DIR: &str = "overlay";
 /// The size of one spare file in the disk reserve: several times the typical size of a task's largest file.
-const SPARE_FILE_BYTES: usize = 16 * 1024;
+pub(crate) const SPARE_FILE_BYTES: usize = 16 * 1024;
 /// The number of spare files in the disk reserve of an idle worker (1 MiB in total).
 const BASE_SPARES: usize = 64;
 /// The number of spare files added to the disk reserve for each task: one for each of its files.

@@ -36,9 +36,10 @@ pub(super) fn serialize(task: &TaskMachine) -> io::Result<Vec<u8>> {
 /// Whether the task is starting or ending a run, and has changed only in ways that its guard would tell a restarted
 /// worker. The next change is then near, and a write is not worth the wear of the disk.
 pub(super) fn is_transient_change(task: &TaskMachine, saved: &[u8]) -> bool {
-    let Ok(saved) = serde_json::from_slice::<TaskFile>(saved) else { return false };
     let stable = |task: StoredTask| serde_json::to_vec(&task.without_progress()).ok();
-    task.run().is_some_and(|run| !run.has_started()) && stable(task.clone().into()) == stable(saved.task)
+    task.run().is_some_and(|run| !run.has_started())
+        && serde_json::from_slice::<TaskFile>(saved)
+            .is_ok_and(|saved| stable(task.clone().into()) == stable(saved.task))
 }
 
 /// Writes the task file in a task's directory, and syncs it to disk.

@@ -6,7 +6,7 @@ mod message;
 
 use super::container::{Container, parse_time};
 use super::events::timestamp;
-use crate::data_dir::replace_file;
+use crate::hot_file;
 use crate::tasks::process::blocking;
 use crate::tasks::runtimes::engine::{Engine, Error};
 use longshore_spawn::JoinSet;
@@ -108,7 +108,7 @@ impl Logs {
 
 /// A failure only makes the next run repeat some lines.
 async fn save(path: PathBuf, positions: Positions) {
-    let _ = blocking(move || replace_file(&path, &serde_json::to_vec(&positions)?)).await;
+    let _ = blocking(move || hot_file::write(&path, &serde_json::to_vec(&positions)?)).await;
 }
 
 async fn copy(engine: &Engine, container: &Container, positions: &watch::Sender<Positions>) -> Result<(), Error> {

@@ -2,7 +2,7 @@
 //! and removed after the last, so no power cut can leave containers that the worker does not know of.
 
 use super::Project;
-use crate::data_dir::replace_file;
+use crate::hot_file;
 use crate::tasks::process::blocking;
 use crate::tasks::process::clock::boot_ms;
 use crate::tasks::runtimes::engine::block_on;
@@ -47,7 +47,7 @@ impl ProjectRecord {
     }
 
     fn write(&self) -> io::Result<()> {
-        replace_file(&self.project.dir.join(FILE_NAME), &serde_json::to_vec(self)?)
+        hot_file::write(&self.project.dir.join(FILE_NAME), &serde_json::to_vec(self)?)
     }
 
     /// Whether a run of `spec` would reuse these containers, on the same data.
