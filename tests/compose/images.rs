@@ -243,6 +243,16 @@ fn a_rollback_gets_its_image_after_the_worker_has_dropped_the_archive() {
     fleet.engine.wait_output("docker images -q | sort -u | wc -l", "2");
     fleet.cli.text(&["flow", "rollback", "stack", "--wait"]);
     assert_eq!(fleet.exec("web", "echo $(hostname) $BUILD"), "one first");
+
+    // A removed app starts afresh, also with the same archive.
+    fleet.stop();
+    wait_for("the app's removal", || fleet.cli.try_json(&["app", "remove", "stack", "--purge"]));
+    fleet.engine.wait_output("docker images --format '{{.Repository}}:{{.Tag}}'", "box:1");
+    assert!(fleet.deploy(&[("compose.yaml", &project("zero"))], &[]).status.success());
+    fleet.run(&[("compose.yaml", &project("one"))]);
+    assert_eq!(fleet.exec("web", "echo $(hostname) $BUILD"), "one second");
+    fleet.cli.text(&["flow", "upgrade", "stack", "--to", "1", "--wait"]);
+    fleet.wait_task(|task| task.to_string().contains("has not run this version before"));
     fleet.stop();
 }
 

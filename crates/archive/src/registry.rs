@@ -1,5 +1,9 @@
 //! The registries that images come from, by Docker's rules for names.
 
+mod failure;
+
+pub use failure::PullFailure;
+
 pub const DOCKER_HUB: &str = "docker.io";
 const DOCKER_HUB_ALIASES: [&str; 2] = ["index.docker.io", "registry-1.docker.io"];
 

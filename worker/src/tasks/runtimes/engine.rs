@@ -23,7 +23,8 @@ pub(crate) use info::{EngineInfo, NO_SELINUX_LABEL};
 pub(crate) use load::{ensure_present as ensure_image, load as load_image};
 pub(crate) use login::RegistryLogin;
 pub(crate) use output::OutputDecoder;
-pub(crate) use pull::{Pull, PullPolicy, share_images};
+pub(crate) use pull::{Provided as PinnedImage, Pull, PullPolicy, share_images};
+pub(crate) use retention::forget_version;
 
 use client::Request;
 use futures_util::future::join_all;
@@ -197,12 +198,12 @@ impl Engine {
         let containers = self.remove_stopped(archives, &["created", "exited"]).await;
         // Podman has no such state, and rejects a filter that names it.
         let _ = self.remove_stopped(archives, &["dead"]).await;
+        let markers = retention::update_markers(archives, needed).map_err(Error::from);
         let pulled = pull::remove_unneeded(self, archives, needed).await;
         let images = image::remove_unused(self, archives).await;
         let names = self.remove_display_names(&choice::needed_ids(archives, needed)).await;
         let partial = transfer::remove_abandoned(self, archives, needed).await;
-        let records = choice::remove_no_space_markers(archives).and(retention::forget_old_versions(archives, needed));
-        runs.and(containers).and(partial).and(pulled).and(images).and(names).and(records.map_err(Error::from))
+        runs.and(containers).and(partial).and(pulled).and(images).and(names).and(markers)
     }
 
     /// Removes the containers of releases before 0.6, which name no run, if they have been in one of these states for

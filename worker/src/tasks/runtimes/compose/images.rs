@@ -6,7 +6,7 @@ use super::error::ProjectError;
 use super::model::{Model, Service, Text};
 use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::engine::{
-    Engine, Pull, PullPolicy, RegistryLogin, is_other_image_of_same_name, load_image,
+    Engine, PinnedImage, Pull, PullPolicy, RegistryLogin, is_other_image_of_same_name, load_image,
 };
 use longshore_archive::compose::{entries, image_path};
 use longshore_archive::registry::{self, DOCKER_HUB};
@@ -51,6 +51,9 @@ pub(super) async fn provide(
     let only_login = RegistryLogin::find(&launch.variables.0, None)
         .map(|login| assign_login(login, model, &carriers))
         .transpose()?;
+    let variable = |key: &str| launch.env.iter().find(|(name, _)| name == key)?.1.to_str();
+    let number = variable("LONGSHORE_VERSION").and_then(|number| number.parse().ok());
+    let version = variable("LONGSHORE_APP").map(str::to_owned).zip(number);
     let (mut images, mut pulls, mut warnings) = (Images::new(), Pulls::new(), BTreeSet::new());
     // An inactive service must not need the registry.
     for (name, service) in model.services.iter_mut().filter(|(name, it)| !it.is_inactive || has_file(name)) {
@@ -81,14 +84,9 @@ pub(super) async fn provide(
                     let login = own.as_ref().or(only_login.as_ref().filter(|it| it.0 == host).map(|it| &it.1));
                     let platform = platform.as_deref();
                     pulls.insert(wanted.0.clone(), login.cloned());
-                    let pinned =
-                        Pull { engine, archive, name: &wanted.0, policy, platform, login, progress }.pin().await;
-                    if pinned.as_ref().is_ok_and(|it| it.is_fallback) {
-                        warnings.insert(format!(
-                            "it runs an earlier '{}' until its next version, because {host} was unreachable",
-                            wanted.0
-                        ));
-                    }
+                    let (name, version) = (&wanted.0, version.as_ref());
+                    let pinned = Pull { engine, archive, name, policy, platform, login, version, progress }.pin().await;
+                    warnings.extend(pinned.as_ref().ok().and_then(|pinned| describe_doubt(pinned, name)));
                     pinned.map(|it| it.image)
                 }
             };
@@ -108,6 +106,15 @@ pub(super) async fn provide(
         images.insert(name.clone(), image);
     }
     Ok(Provided { images, pulls, warnings: Vec::from_iter(warnings) })
+}
+
+/// Says why an image may not be the one that its version has elsewhere.
+fn describe_doubt(pinned: &PinnedImage, name: &str) -> Option<String> {
+    if pinned.is_fallback {
+        let host = registry::host_of(name);
+        return Some(format!("it runs an earlier '{name}' until its next version, because {host} was unreachable"));
+    }
+    pinned.is_guess.then(|| format!("it runs today's '{name}', because this worker has not run this version before"))
 }
 
 /// Whether two images are the same. Their ids do not tell: in the containerd image store, a pulled image has another id than

@@ -18,6 +18,12 @@ pub(super) struct Choice {
     pub(super) id: String,
     /// Whether it is an earlier image, because the registry was unreachable.
     pub(super) is_fallback: bool,
+    /// See [`Provided::is_guess`](super::pull::Provided::is_guess).
+    #[serde(default)]
+    pub(super) is_guess: bool,
+    /// The app, and the number of the version.
+    #[serde(default)]
+    pub(super) version: Option<(String, u32)>,
 }
 
 impl Choice {
@@ -73,10 +79,11 @@ pub(super) fn needed_ids(archives: &Path, needed: &BTreeSet<Digest>) -> BTreeSet
     list(archives, CHOICE_EXTENSION).filter(is_needed).filter_map(|path| Some(Choice::read(&path)?.id)).collect()
 }
 
-/// Removes the markers of the archives that are gone.
-pub(super) fn remove_no_space_markers(archives: &Path) -> io::Result<()> {
-    list(archives, NO_SPACE_EXTENSION).try_for_each(|path| match split(&path) {
-        Some((digest, _)) if !archives.join(digest).exists() => crate::reserve::remove_file(&path),
+/// Removes the files of the archives that are not to be kept.
+pub(super) fn remove_orphans(archives: &Path, keeps: impl Fn(&str) -> bool) -> io::Result<()> {
+    let mut paths = list(archives, CHOICE_EXTENSION).chain(list(archives, NO_SPACE_EXTENSION));
+    paths.try_for_each(|path| match split(&path) {
+        Some((digest, _)) if !keeps(digest) => crate::reserve::remove_file(&path),
         _ => Ok(()),
     })
 }

@@ -40,9 +40,18 @@ pub(crate) async fn ensure_present(
         _ if image.contains("..") => Err(Error::other("the image name must not contain '..'")),
         Some(file) => load(engine, archive, file.trim_start_matches('/'), progress).await,
         None => {
-            Pull { engine, archive, name: image, policy: PullPolicy::Missing, platform: None, login, progress }
-                .provide()
-                .await
+            Pull {
+                engine,
+                archive,
+                name: image,
+                policy: PullPolicy::Missing,
+                platform: None,
+                login,
+                version: None,
+                progress,
+            }
+            .provide()
+            .await
         }
     }
 }

@@ -5,12 +5,14 @@
 
 use super::choice::{self, Choice, record_path, records_dir};
 use super::image::{ARCHIVE_IMAGE_PREFIX, archive_tag, tags};
-use super::pull_error::{PullError, keep_cause};
+use super::pull_error::{failure_of, keep_cause};
+use super::retention::{is_remembered, mark_used};
 use super::transfer::Transfer;
 use super::{Engine, Error, RegistryLogin, display_name, elements};
 use crate::data_dir::{create_private_dir, replace_file};
 use hyper::Method;
 use longshore_archive::image::architecture_of;
+use longshore_archive::registry::PullFailure;
 use longshore_archive::registry::{is_same_repository, repository_of, with_tag};
 use longshore_wire::Digest;
 use serde::{Deserialize, Serialize};
@@ -76,6 +78,8 @@ pub(crate) struct Pull<'a> {
     pub(crate) policy: PullPolicy,
     pub(crate) platform: Option<&'a str>,
     pub(crate) login: Option<&'a RegistryLogin>,
+    /// The app, and the number of the version that the archive is.
+    pub(crate) version: Option<&'a (String, u32)>,
     /// Counts the engine's progress messages.
     pub(crate) progress: &'a AtomicU64,
 }
@@ -85,6 +89,8 @@ pub(crate) struct Provided {
     pub(crate) image: Value,
     /// Whether it is an earlier one, because the registry was unreachable.
     pub(crate) is_fallback: bool,
+    /// Whether it is what the tag stands for today, in a rollback to a version that this worker has never run.
+    pub(crate) is_guess: bool,
 }
 
 impl Engine {
@@ -99,7 +105,7 @@ impl Engine {
                 .await
         };
         let mut error = ask(login.filter(|login| !login.may_be_for_other)).await.err()?;
-        if PullError::of(&error) == PullError::Unauthorized && login.is_some_and(|login| login.may_be_for_other) {
+        if failure_of(&error) == PullFailure::Unauthorized && login.is_some_and(|login| login.may_be_for_other) {
             error = ask(login).await.err()?;
         }
         // Podman does not have that route.
@@ -107,12 +113,12 @@ impl Engine {
         if elements(&version["Components"]).iter().any(|it| it["Name"] == "Podman Engine") {
             return None;
         }
-        Some(match PullError::of(&error) {
+        Some(match failure_of(&error) {
             _ if matches!(error, Error::NoResponse(_)) => "its registry did not answer",
-            PullError::Unreachable => "its registry did not answer",
-            PullError::Unauthorized if login.is_some() => "its registry refuses the `registry_login`",
-            PullError::Unauthorized => "it needs a `registry_login`, or is in no registry",
-            PullError::Refused | PullError::NoSpace => "its registry does not offer it",
+            PullFailure::Unreachable => "its registry did not answer",
+            PullFailure::Unauthorized if login.is_some() => "its registry refuses the `registry_login`",
+            PullFailure::Unauthorized => "it needs a `registry_login`, or is in no registry",
+            PullFailure::Other | PullFailure::NoSpace => "its registry does not offer it",
         })
     }
 }
@@ -123,25 +129,28 @@ impl Pull<'_> {
         let pin = self.pin_name();
         let path = choice::choice_path(self.archives(), &pin);
         let earlier = Choice::read(&path);
-        let Provided { image, is_fallback } = match (self.find(&pin).await?, self.find_choice(earlier.as_ref()).await?)
-        {
-            (Some(image), _) | (_, Some(image)) => {
-                Provided { image, is_fallback: earlier.as_ref().is_some_and(|it| it.is_fallback) }
-            }
-            _ => self.resolve(&pin, &path).await?,
-        };
+        let Provided { image, is_fallback, is_guess } =
+            match (self.find(&pin).await?, self.find_choice(earlier.as_ref()).await?) {
+                (Some(image), _) | (_, Some(image)) => {
+                    let (is_fallback, is_guess) =
+                        earlier.as_ref().map(|it| (it.is_fallback, it.is_guess)).unwrap_or_default();
+                    Provided { image, is_fallback, is_guess }
+                }
+                _ => self.resolve(&pin, &path).await?,
+            };
         let id = image["Id"].as_str().unwrap_or_default();
-        let choice = Choice { id: id.to_owned(), is_fallback };
+        let choice = Choice { id: id.to_owned(), is_fallback, is_guess, version: self.version.cloned() };
         if earlier.as_ref() != Some(&choice) {
             // A full disk must not keep a task from starting.
             let _ = choice.write(&path);
         }
+        mark_used(self.archives(), &self.archive.file_name().unwrap_or_default().to_string_lossy());
         // The pin keeps an image whose tag has moved. But removing it would delete one that has no other name.
         let has_name = !tags(&image).is_empty() || !elements(&image["RepoDigests"]).is_empty();
         if has_name && !tags(&image).contains(&pin) {
             self.engine.tag(id, &pin).await?;
         }
-        Ok(Provided { image, is_fallback })
+        Ok(Provided { image, is_fallback, is_guess })
     }
 
     /// Gets the image for an archive whose earlier choice, if it has made one, is gone.
@@ -151,21 +160,27 @@ impl Pull<'_> {
         let own = records.iter().filter(|record| self.archive.ends_with(&record.archive) && record.name == name);
         // A record with another pin is from `share_images`.
         if let Some(reference) = own.max_by_key(|record| record.pin == pin).and_then(|it| it.reference.as_ref()) {
-            return self.provide_as(reference, PullPolicy::Missing).await;
+            let explain = |error| Error::other(&format!("this version has run {reference}: {error}"));
+            return self.provide_as(reference, PullPolicy::Missing).await.map_err(explain);
         }
+        let latest = Choice::latest_like(self.archives(), choice);
+        let is_rollback = (latest.as_ref().and_then(|it| it.version.as_ref()).zip(self.version))
+            .is_some_and(|(latest, own)| latest.0 == own.0 && latest.1 > own.1);
+        let is_guess =
+            is_rollback && !name.contains('@') && matches!(self.policy, PullPolicy::Refresh | PullPolicy::Always);
         let error = match self.provide_as(&name, self.policy).await {
             Err(error) if self.policy != PullPolicy::Always => error,
-            result => return result,
+            result => return result.map(|provided| Provided { is_guess, ..provided }),
         };
         // A prune leaves an image in use one name, which may be another version's pin.
-        let Some(image) = self.find_choice(Choice::latest_like(self.archives(), choice).as_ref()).await? else {
+        let Some(image) = self.find_choice(latest.as_ref()).await? else {
             return Err(error);
         };
         let is_fallback = self.policy == PullPolicy::Refresh && !name.contains('@') && is_recorded(&records, &image);
-        if is_fallback && PullError::of(&error) != PullError::Unreachable {
+        if is_fallback && failure_of(&error) != PullFailure::Unreachable {
             return Err(error);
         }
-        Ok(Provided { image, is_fallback })
+        Ok(Provided { image, is_fallback, is_guess: false })
     }
 
     async fn find_choice(&self, choice: Option<&Choice>) -> Result<Option<Value>, Error> {
@@ -201,7 +216,7 @@ impl Pull<'_> {
             (None, _) | (_, PullPolicy::Always) => self.download(name).await?,
             (Some(image), PullPolicy::Refresh) if !is_foreign && !name.contains('@') => match self.download(name).await
             {
-                Err(error) if PullError::of(&error) == PullError::Unreachable => {
+                Err(error) if failure_of(&error) == PullFailure::Unreachable => {
                     is_fallback = true;
                     (image, false)
                 }
@@ -210,7 +225,7 @@ impl Pull<'_> {
             (Some(image), _) => (image, false),
         };
         let is_own = is_new || is_recorded(&records, &image);
-        if is_own || policy == PullPolicy::Always {
+        if is_own || policy != PullPolicy::Never {
             let record = Record {
                 archive: self.archive.file_name().unwrap_or_default().display().to_string(),
                 name: self.full_name()?,
@@ -224,14 +239,14 @@ impl Pull<'_> {
                 let _ = record.write(self.archives());
             }
         }
-        Ok(Provided { image, is_fallback })
+        Ok(Provided { image, is_fallback, is_guess: false })
     }
 
     /// Pulls an image. Also returns whether the engine lacked it before, or had it only under names that a worker gives.
     async fn download(&self, name: &str) -> Result<(Value, bool), Error> {
         let before = self.engine.get("/images/json").call().await?;
         let is_unauthorized =
-            |result: &Result<(), Error>| result.as_ref().is_err_and(|it| PullError::of(it) == PullError::Unauthorized);
+            |result: &Result<(), Error>| result.as_ref().is_err_and(|it| failure_of(it) == PullFailure::Unauthorized);
         let mut pulled = self.send(name, self.login.filter(|login| !login.may_be_for_other)).await;
         if is_unauthorized(&pulled) && self.login.is_some_and(|login| login.may_be_for_other) {
             pulled = self.send(name, self.login).await;
@@ -319,6 +334,7 @@ fn reference_of(image: &Value, name: &str) -> Option<String> {
 pub(crate) fn share_images(archives: &Path, from: Digest, to: Digest) -> std::io::Result<()> {
     let (from, archive) = (from.to_string(), to.to_string());
     choice::share(archives, &from, &archive)?;
+    mark_used(archives, &archive);
     let mut records = Record::read_all(archives).into_iter().filter(|record| record.archive == from);
     records.try_for_each(|record| {
         let pin = archive_tag(&archives.join(&archive), &format!("{:?} {}", record.reference, record.name));
@@ -343,7 +359,11 @@ pub(crate) async fn remove_unneeded(engine: &Engine, archives: &Path, needed: &B
             let _ = engine.request(Method::DELETE, &format!("/images/{}", record.pin)).call().await;
             record.write(archives)?;
         }
+        if !is_remembered(archives, &record.archive) {
+            crate::reserve::remove_file(&record_path(archives, &record.pin))?;
+        }
     }
+    choice::remove_orphans(archives, |digest| is_remembered(archives, digest))?;
     result
 }
 
@@ -359,7 +379,10 @@ async fn remove(engine: &Engine, record: &Record, id: &str) -> Result<bool, Erro
     for name in std::iter::once(&record.name).chain(&record.reference) {
         let Ok(image) = engine.image(name).await else { continue };
         // With a digest, the containerd image store also removes the image's tags in that repository.
-        let is_sibling = |tag: &String| !tag.starts_with(display_name::PREFIX) && is_same_repository(tag, name);
+        // That store also lists the digest itself among the tags.
+        let is_sibling = |tag: &String| {
+            !tag.starts_with(display_name::PREFIX) && !tag.contains('@') && is_same_repository(tag, name)
+        };
         let takes_tags = name.contains('@') && tags(&image).iter().any(is_sibling);
         if image["Id"] == id && !takes_tags {
             engine.request(Method::DELETE, &format!("/images/{name}")).call().await?;

@@ -1,70 +1,15 @@
-//! Tells why a pull has failed. The engine gives a registry's refusal and its absence the same status, and passes on
-//! only the text of Go's error. This module alone reads that text.
+//! Classifies and shortens the engine's error for a pull.
 
 use super::Error;
+use longshore_archive::registry::PullFailure;
 use std::io::ErrorKind;
 
-const UNAUTHORIZED_PHRASES: [&str; 6] = [
-    "no basic auth credentials",
-    "unauthorized",
-    "authentication required",
-    "authorization failed",
-    "denied",
-    "forbidden",
-];
-const UNREACHABLE_PHRASES: [&str; 25] = [
-    "service unavailable",
-    "bad gateway",
-    "gateway timeout",
-    "dial tcp",
-    "dial udp",
-    "read tcp",
-    "write tcp",
-    "proxyconnect",
-    "client.timeout",
-    "deadline exceeded",
-    "handshake timeout",
-    ": eof",
-    "unexpected eof",
-    "x509: ",
-    "tls: ",
-    "http status: 5",
-    ": 50",
-    // Podman passes on only the innermost cause.
-    "connection refused",
-    "connection reset",
-    "i/o timeout",
-    "network is unreachable",
-    "no route to host",
-    "no such host",
-    "server misbehaving",
-    "temporary failure in name resolution",
-];
-const NO_SPACE_PHRASE: &str = "no space left on device";
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PullError {
-    /// The registry has not answered, or has an outage.
-    Unreachable,
-    Unauthorized,
-    NoSpace,
-    /// Anything else, such as an unknown tag or a rate limit.
-    Refused,
-}
-
-impl PullError {
-    pub(super) fn of(error: &Error) -> Self {
-        let text = error.to_string().to_lowercase();
-        let has_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
-        match error {
-            Error::NoResponse(_) => Self::Refused,
-            Error::Io(error) if error.kind() == ErrorKind::TimedOut => Self::Unreachable,
-            Error::Io(error) if error.kind() == ErrorKind::StorageFull => Self::NoSpace,
-            _ if text.contains(NO_SPACE_PHRASE) => Self::NoSpace,
-            _ if has_any(&UNREACHABLE_PHRASES) => Self::Unreachable,
-            _ if has_any(&UNAUTHORIZED_PHRASES) => Self::Unauthorized,
-            _ => Self::Refused,
-        }
+pub(super) fn failure_of(error: &Error) -> PullFailure {
+    match error {
+        Error::NoResponse(_) => PullFailure::Other,
+        Error::Io(error) if error.kind() == ErrorKind::TimedOut => PullFailure::Unreachable,
+        Error::Io(error) if error.kind() == ErrorKind::StorageFull => PullFailure::NoSpace,
+        _ => PullFailure::of(&error.to_string()),
     }
 }
 
@@ -86,7 +31,7 @@ pub(super) fn keep_cause(error: Error) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use super::PullError::{self, NoSpace, Refused, Unauthorized, Unreachable};
+    use super::PullFailure::{NoSpace, Other, Unauthorized, Unreachable};
     use super::*;
 
     #[test]
@@ -102,11 +47,11 @@ mod tests {
             ("error from registry: service unavailable", Unreachable),
             ("connection refused", Unreachable),
             ("lookup r on 127.0.0.53:53: server misbehaving", Unreachable),
-            ("toomanyrequests: pull rate limit", Refused),
-            ("manifest for r:5000/a:50 not found: manifest unknown", Refused),
+            ("toomanyrequests: pull rate limit", Other),
+            ("manifest for r:5000/a:50 not found: manifest unknown", Other),
             ("failed to register layer: write /a: no space left on device", NoSpace),
         ] {
-            assert_eq!(PullError::of(&Error::other(message)), expected, "{message}");
+            assert_eq!(failure_of(&Error::other(message)), expected, "{message}");
         }
     }
 
@@ -116,14 +61,14 @@ mod tests {
         let status = |status| format!("unexpected status from HEAD request to {url}: {status}");
         for (cause, kept, expected) in [
             (status("401 Unauthorized"), "unexpected HTTP status: 401 Unauthorized", Unauthorized),
-            (status("429 Too Many Requests"), "unexpected HTTP status: 429 Too Many Requests", Refused),
+            (status("429 Too Many Requests"), "unexpected HTTP status: 429 Too Many Requests", Other),
             (status("502 Bad Gateway"), "unexpected HTTP status: 502 Bad Gateway", Unreachable),
             (format!(r#"failed to do request: Head "{url}": EOF"#), "the request failed: EOF", Unreachable),
             ("no basic auth credentials".to_owned(), "no basic auth credentials", Unauthorized),
         ] {
             let message = format!(r#"unknown: failed to resolve reference "{name}": {cause}"#);
             let error = keep_cause(Error::Rejected { status: 500, message });
-            assert_eq!((error.to_string().as_str(), PullError::of(&error)), (kept, expected));
+            assert_eq!((error.to_string().as_str(), failure_of(&error)), (kept, expected));
         }
     }
 }

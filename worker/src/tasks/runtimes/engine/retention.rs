@@ -9,49 +9,67 @@ use crate::tasks::archives::app_name;
 use longshore_wire::Digest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 /// How many past versions of each app are remembered: about three times as many as the cluster retains.
 const REMEMBERED_VERSIONS: usize = 32;
-/// The name, after its archive's digest, of the file that is written when a version goes out of use. It has the app's name.
-const RETIRED_FILE: &str = "retired.app";
+/// The name, after its archive's digest, of a version's marker. It has the app's name, and the time of the last use.
+const MARKER_FILE: &str = "used.app";
+/// The time of a marker is kept this coarse, to spare the disk.
+const MARKER_RESOLUTION: Duration = Duration::from_hours(1);
 
-/// Removes the files of all but each app's most recently used versions, once their archives are gone.
-pub(super) fn forget_old_versions(archives: &Path, needed: &BTreeSet<Digest>) -> io::Result<()> {
-    let mut files = BTreeMap::<Digest, Vec<PathBuf>>::new();
-    for path in list_dir(&records_dir(archives)) {
-        if let Some(digest) = split(&path).and_then(|(digest, _)| digest.parse().ok()) {
-            files.entry(digest).or_default().push(path);
-        }
+/// Records that a version is in use.
+pub(super) fn mark_used(archives: &Path, digest: &str) {
+    let marker = marker_path(archives, digest);
+    let age = marker.metadata().and_then(|file| file.modified()).ok().and_then(|time| time.elapsed().ok());
+    if age.is_none_or(|age| age > MARKER_RESOLUTION)
+        && let Some(app) = app_name(&archives.join(digest))
+    {
+        // On a full disk, the next sweep tries again.
+        let _ = replace_file(&marker, app.as_bytes());
     }
+}
+
+/// Whether the files about an archive's images are still wanted.
+pub(super) fn is_remembered(archives: &Path, digest: &str) -> bool {
+    archives.join(digest).exists() || marker_path(archives, digest).exists()
+}
+
+/// Lets the files of a version go with its archive, because the cluster no longer has it.
+pub(crate) fn forget_version(archives: &Path, digest: Digest) {
+    let _ = remove_file(&marker_path(archives, &digest.to_string()));
+}
+
+/// Forgets all but each app's most recently used versions.
+pub(super) fn update_markers(archives: &Path, needed: &BTreeSet<Digest>) -> io::Result<()> {
+    let files = BTreeSet::from_iter(list_dir(&records_dir(archives)));
+    let digests = BTreeSet::<Digest>::from_iter(files.iter().filter_map(|path| split(path)?.0.parse().ok()));
     let mut retired = BTreeMap::<_, Vec<_>>::new();
-    for (digest, files) in files {
-        let archive = archives.join(digest.to_string());
-        let marker = records_dir(archives).join(format!("{digest}-{RETIRED_FILE}"));
-        match (needed.contains(&digest), files.contains(&marker)) {
-            (true, true) => remove_file(&marker)?,
-            (true, false) => {}
-            // On a full disk, the next sweep tries again.
-            (false, false) => drop(replace_file(&marker, app_name(&archive).unwrap_or_default().as_bytes())),
-            (false, true) => {
-                let retired_at = marker.metadata()?.modified()?;
-                retired.entry(fs::read(&marker)?).or_default().push((retired_at, archive, files));
-            }
+    for digest in digests {
+        let marker = marker_path(archives, &digest.to_string());
+        if files.contains(&marker) && !needed.contains(&digest) {
+            retired.entry(fs::read(&marker)?).or_default().push((marker.metadata()?.modified()?, marker));
+        } else {
+            mark_used(archives, &digest.to_string());
         }
     }
     for mut versions in retired.into_values() {
         versions.sort();
-        let forgotten = versions.iter().rev().skip(REMEMBERED_VERSIONS).filter(|(_, archive, _)| !archive.exists());
-        forgotten.flat_map(|(.., files)| files).try_for_each(|file| remove_file(file))?;
+        versions.iter().rev().skip(REMEMBERED_VERSIONS).try_for_each(|(_, marker)| remove_file(marker))?;
     }
     Ok(())
+}
+
+fn marker_path(archives: &Path, digest: &str) -> PathBuf {
+    records_dir(archives).join(format!("{digest}-{MARKER_FILE}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use longshore_wire::app::MANIFEST_NAME;
-    use std::time::{Duration, SystemTime};
+    use std::time::SystemTime;
 
     #[test]
     fn each_app_keeps_its_most_recently_used_versions() {
@@ -63,9 +81,9 @@ mod tests {
             fs::create_dir_all(&archive).and_then(|()| fs::create_dir_all(records_dir(&archives))).unwrap();
             fs::write(archive.join(MANIFEST_NAME), format!(r#"{{"name": "{app}"}}"#)).unwrap();
             fs::write(file(number, "web.id"), "").unwrap();
-            forget_old_versions(&archives, &[Digest([number; 32])].into()).unwrap();
-            forget_old_versions(&archives, &BTreeSet::new()).unwrap();
-            let marker = fs::File::open(file(number, RETIRED_FILE)).unwrap();
+            update_markers(&archives, &[Digest([number; 32])].into()).unwrap();
+            update_markers(&archives, &BTreeSet::new()).unwrap();
+            let marker = fs::File::open(file(number, MARKER_FILE)).unwrap();
             marker.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(time)).unwrap();
             fs::remove_dir_all(archive).unwrap();
         };
@@ -75,7 +93,9 @@ mod tests {
         }
         run_and_retire(1, "busy", 33);
         run_and_retire(33, "busy", 34);
-        forget_old_versions(&archives, &BTreeSet::new()).unwrap();
-        assert_eq!(Vec::from_iter((0..=33).filter(|number| !file(*number, "web.id").exists())), [2]);
+        update_markers(&archives, &BTreeSet::new()).unwrap();
+        forget_version(&archives, Digest([9; 32]));
+        let is_forgotten = |number: &u8| !is_remembered(&archives, &Digest([*number; 32]).to_string());
+        assert_eq!(Vec::from_iter((0..=33).filter(is_forgotten)), [2, 9]);
     }
 }

@@ -4,11 +4,12 @@
 
 use super::choice;
 use super::image::{loading_tag, tag_prefix};
-use super::pull_error::PullError;
+use super::pull_error::failure_of;
 use super::{Engine, Error};
 use crate::budget::SMALL_WRITE;
 use crate::data_dir::{create_private_dir, replace_file};
 use futures_util::future::BoxFuture;
+use longshore_archive::registry::PullFailure;
 use longshore_archive::space::Space;
 use longshore_wire::Digest;
 use std::collections::BTreeSet;
@@ -56,7 +57,7 @@ impl Transfer<'_> {
         let has_data = had_data || self.progress.load(Ordering::Relaxed) > progress;
         match &result {
             // On a line that fails, a large layer arrives only if the next attempt resumes it.
-            Err(error) if has_data && self.size == 0 && PullError::of(error) == PullError::Unreachable => {}
+            Err(error) if has_data && self.size == 0 && failure_of(error) == PullFailure::Unreachable => {}
             // If this fails, the next attempt or the sweep repeats it.
             Err(_) if has_data => {
                 tokio::time::sleep(CANCEL_DELAY).await;
@@ -100,7 +101,7 @@ impl Transfer<'_> {
         };
         tokio::select! {
             result = transfer => match result {
-                Err(error) if PullError::of(&error) == PullError::NoSpace => {}
+                Err(error) if failure_of(&error) == PullFailure::NoSpace => {}
                 result => return result,
             },
             () = fills_disk => {}

@@ -6,6 +6,7 @@ use crate::tasks::machine::{EventLosses, TaskMachine};
 use crate::tasks::process::blocking;
 use crate::tasks::process::clock::boot_ms;
 use crate::tasks::process::lifecycle::{MAX_STOP_TIMEOUT_MS, stop_timeout_ms};
+use crate::tasks::runtimes::engine::forget_version;
 use crate::tasks::setup::secrets;
 use crate::tasks::setup::secrets::Versions;
 use crate::tasks::supervisor::record;
@@ -35,7 +36,13 @@ impl Actor {
             WorkerCommand::SetState { desired } => self.context.status.set_desired(desired),
             WorkerCommand::DropArchives { digests } => {
                 let to_failure = |error| Failure::unknown(Code::Internal, format!("cannot remove an archive: {error}"));
-                self.drop_archives(digests).await.map_err(to_failure)?;
+                self.drop_archives(digests.clone()).await.map_err(to_failure)?;
+                let archives = self.context.data_dir.archives_dir();
+                let forget = move || {
+                    digests.into_iter().for_each(|digest| forget_version(&archives, digest));
+                    Ok(())
+                };
+                blocking(forget).await.map_err(to_failure)?;
             }
         }
         Ok(())
