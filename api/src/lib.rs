@@ -46,6 +46,7 @@ pub mod tasks;
 pub mod tokens;
 pub mod topics;
 pub mod upgrades;
+pub mod uploads;
 pub mod usage;
 pub mod watch;
 pub mod webhooks;
@@ -64,6 +65,7 @@ pub use route::{Access, Events, Json, Lines, Raw, Route, Upload};
 const ROUTES_BY_MODULE: &[&[route::Spec]] = &[
     admissions::ROUTES,
     apps::ROUTES,
+    uploads::ROUTES,
     cluster::ROUTES,
     credentials::ROUTES,
     dashboard::ROUTES,

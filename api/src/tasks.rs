@@ -203,6 +203,9 @@ responses! {
         pub wanted_version: Option<u32>,
         /// The progress of a change that has not taken effect on the worker.
         pub change: Option<TaskChange>,
+        /// The bytes that have crossed the worker's line for the archive of `wanted_version`, if it has downloaded that
+        /// since it last started.
+        pub downloaded_bytes: Option<u64>,
         /// Why the latest change failed on this task: it could not be prepared, was rolled back, or does not work.
         pub change_failure: Option<String>,
         /// Whether the task has worked since it was last started anew. Releases before 0.6 omit this.
@@ -267,7 +270,7 @@ responses! {
         pub phase: ChangePhase,
         /// The cause of a failure, or the current step of the preparation.
         pub reason: Option<String>,
-        /// The bytes of the archive that the worker has downloaded.
+        /// The bytes of the archive that the worker has so far. It may have rebuilt them from a far smaller download.
         pub bytes: Option<u64>,
         /// The size of the archive in bytes.
         pub size: Option<u64>,

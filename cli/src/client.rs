@@ -138,9 +138,12 @@ pub async fn worker_client(globals: &Globals, socket: Option<&Path>) -> anyhow::
 }
 
 /// Wraps a file in an async reader that updates `progress` as it is read.
-pub(crate) fn progress_reader(file: std::fs::File, mut progress: Progress) -> impl tokio::io::AsyncRead + Send {
+pub(crate) fn progress_reader(
+    file: std::sync::Arc<std::fs::File>,
+    mut offset: u64,
+    mut progress: Progress,
+) -> impl tokio::io::AsyncRead + Send {
     // The file's own offset may be shared with an interrupted upload.
-    let mut offset = 0;
     let reader =
         crate::output::read_async(move |chunk| file.read_at(chunk, offset).inspect(|count| offset += *count as u64));
     tokio_util::io::InspectReader::new(reader, move |bytes| progress.add(bytes.len() as u64))

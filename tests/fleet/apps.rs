@@ -6,4 +6,5 @@ mod examples;
 mod guards;
 mod isolation;
 mod large;
+mod uploads;
 mod usage;

@@ -40,6 +40,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-api",
             "longshore-archive",
             "longshore-config",
+            "longshore-delta",
             "longshore-http",
             "longshore-input",
             "longshore-migrate",
@@ -93,7 +94,10 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ),
     // Public: users depend on it without the server.
     ("longshore-api", &[]),
-    ("longshore-archive", &["longshore-input", "longshore-util", "longshore-wire", "longshore-zones"]),
+    (
+        "longshore-archive",
+        &["longshore-delta", "longshore-input", "longshore-util", "longshore-wire", "longshore-zones"],
+    ),
     // Not shipped: it drives the built binary as an external client.
     ("longshore-bench", &["longshore-api", "longshore-input", "longshore-transport", "longshore-wire"]),
     ("longshore-config", &["longshore-input", "longshore-wire"]),

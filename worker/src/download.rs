@@ -11,6 +11,7 @@
 mod decompress;
 mod difference;
 mod locks;
+mod meter;
 mod spool;
 
 pub(crate) use difference::LocalBase;
@@ -73,6 +74,7 @@ impl DownloadSource {
 pub(crate) struct Downloader {
     /// The directory of partial downloads.
     pub(crate) spool: Arc<Spool>,
+    pub(crate) meter: meter::Meter,
     session: watch::Receiver<CurrentSession>,
     /// Rate limit for each download, in bytes per second.
     rate_limit: Option<u64>,
@@ -86,7 +88,7 @@ impl Downloader {
         session: watch::Receiver<CurrentSession>,
         rate_limit: Option<u64>,
     ) -> Self {
-        Self { spool: Spool::new(dir, budget), session, rate_limit }
+        Self { spool: Spool::new(dir, budget), meter: meter::Meter::default(), session, rate_limit }
     }
 
     /// Downloads the rest of `file` and verifies its digest. Truncates the file on a mismatch.
@@ -165,7 +167,7 @@ impl Downloader {
         let session = self.wait_for_session().await?;
         let content = self.content(source, &session);
         let request = encode(&FileGet { content, offset, xz: true });
-        let compressed = session.open(class::FILE_GET_ZSTD, request.clone()).await?;
+        let compressed = self.meter.count(source.digest(), session.open(class::FILE_GET_ZSTD, request.clone()).await?);
         let mut result = match timeout(STALL_TIMEOUT, decompress(compressed)).await.map_err(stall_failure)? {
             Ok(stream) => copy_to_file(stream, file, offset, source.size()).await,
             Err(error) => Err(read_failure(error)),

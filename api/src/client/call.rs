@@ -124,9 +124,15 @@ impl<Q, R> Call<Q, Raw, R> {
 impl<Q, R> Call<Q, Upload, R> {
     /// Streams a body of exactly `size` bytes. The timeout counts only time without progress. After the last byte, it
     /// is extended by one second per 32 KiB.
-    pub fn upload(mut self, reader: impl AsyncRead + Send + 'static, size: u64) -> Self {
+    pub fn upload(self, reader: impl AsyncRead + Send + 'static, size: u64) -> Self {
+        self.upload_encoded(reader, size, size)
+    }
+
+    /// Like [`Call::upload`], for a body that the server expands to `decoded_size` bytes, which extend the timeout.
+    pub fn upload_encoded(mut self, reader: impl AsyncRead + Send + 'static, size: u64, decoded_size: u64) -> Self {
         self.untyped.edit(|request| {
-            request.upload = Some(upload_body(Box::pin(reader), size, Arc::clone(&request.busy_until)));
+            let busy_until = Arc::clone(&request.busy_until);
+            request.upload = Some(upload_body(Box::pin(reader), (size, decoded_size), busy_until));
             request.set_header("content-length", &size.to_string())
         });
         self
@@ -288,7 +294,11 @@ fn without_nulls(json: String) -> serde_json::Result<String> {
 }
 
 /// Builds a streaming request body from `reader`. The body fails unless the reader yields exactly `size` bytes.
-fn upload_body(reader: Pin<Box<dyn AsyncRead + Send>>, size: u64, busy_until: Arc<Mutex<Option<Instant>>>) -> Body {
+fn upload_body(
+    reader: Pin<Box<dyn AsyncRead + Send>>,
+    (size, decoded_size): (u64, u64),
+    busy_until: Arc<Mutex<Option<Instant>>>,
+) -> Body {
     let frames = futures_util::stream::try_unfold((reader, size), |(mut reader, remaining)| async move {
         let mut chunk = BytesMut::with_capacity(UPLOAD_CHUNK_BYTES);
         match reader.read_buf(&mut chunk).await? as u64 {
@@ -302,7 +312,7 @@ fn upload_body(reader: Pin<Box<dyn AsyncRead + Send>>, size: u64, busy_until: Ar
     let mut sent = 0;
     let frames = frames.inspect_ok(move |frame| {
         sent += frame.data_ref().map_or(0, Bytes::len) as u64;
-        let pending = if sent == size { size } else { sent.min(MAX_BUFFERED_BYTES) };
+        let pending = if sent == size { decoded_size } else { sent.min(MAX_BUFFERED_BYTES) };
         *super::lock(&busy_until) = Some(Instant::now() + Duration::from_secs(pending / MIN_UPLOAD_BYTES_PER_SECOND));
     });
     StreamBody::new(frames).boxed_unsync()

@@ -7,8 +7,7 @@ mod new;
 use crate::args::app::{App, AppName, Deploy, Pack};
 use crate::args::{Globals, ReadOptions};
 use crate::common::Remote;
-use crate::common::apps::pack_into;
-use crate::common::apps::upload;
+use crate::common::apps::{AppArchive, pack_into};
 use crate::common::services;
 use crate::common::source;
 use crate::common::upgrade;
@@ -28,6 +27,8 @@ use serde_json::Value;
 use std::fs::File;
 use std::io::Seek as _;
 use std::path::Path;
+
+type Packer = fn(&Path, Option<String>, Option<&Client>) -> anyhow::Result<(AppArchive, longshore_archive::PackReport)>;
 
 /// Runs a `longshore app` subcommand.
 pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
@@ -98,12 +99,12 @@ fn describe_data_retention(removed: &AppRemoved) -> String {
 fn pack(args: Pack) -> anyhow::Result<()> {
     let (report, out) = if let Some(name) = &args.file {
         let mut out = OutputFile::create(name.as_ref())?;
-        (pack_into(&args.dir, args.name, None, out.file())?, out)
+        (pack_into(&args.dir, args.name, None, (out.file(), &|_| Vec::new()))?, out)
     } else {
         // The file is named after the app, and the app's name is known only after packing.
         let mut packed =
             tempfile::tempfile_in(".").context("cannot create a temporary file in the current directory")?;
-        let report = pack_into(&args.dir, args.name, None, &mut packed)?;
+        let report = pack_into(&args.dir, args.name, None, (&mut packed, &|_| Vec::new()))?;
         let mut out = OutputFile::create(format!("{}.tar", report.manifest.name).as_ref())?;
         packed
             .rewind()
@@ -197,14 +198,13 @@ fn print_manifest(manifest: &Manifest, digest: Digest, bytes: u64) -> anyhow::Re
 /// Uploads an archive, or a directory after packing it.
 pub fn deploy<'a>(client: &'a Client, args: &'a Deploy) -> LocalBoxFuture<'a, anyhow::Result<Deployed>> {
     Box::pin(async move {
-        let (mut archive, details) = open_archive(client, args).await?;
+        let (mut archive, details) = open_archive(client, args, AppArchive::pack).await?;
         // The upload reports an invalid archive.
-        if let Ok(manifest) = longshore_archive::peek(&archive, &Limits::default()) {
+        if let Ok(manifest) = longshore_archive::peek(&archive.file, &Limits::default()) {
             services::print_for_deploy(client, &manifest).await;
         }
-        archive.rewind().with_context(|| format!("cannot read {}", args.path.display()))?;
         let earlier = if args.note.is_some() { client.call(apps::LIST, []).await? } else { Vec::new() };
-        let deployed = upload(client, archive, &args.path, details).await?;
+        let deployed = archive.deploy(client, details).await?;
         if earlier.iter().any(|it| (&it.app, it.version) == (&deployed.app, deployed.version)) {
             source::warn_of_unstored_note(&deployed.app);
         }
@@ -212,25 +212,26 @@ pub fn deploy<'a>(client: &'a Client, args: &'a Deploy) -> LocalBoxFuture<'a, an
     })
 }
 
-/// Opens an archive, or packs a directory into a temporary file.
-async fn open_archive(client: &Client, args: &Deploy) -> anyhow::Result<(File, VersionDetails)> {
+/// Opens an archive, or packs a directory into a temporary file with `pack`.
+async fn open_archive(client: &Client, args: &Deploy, pack: Packer) -> anyhow::Result<(AppArchive, VersionDetails)> {
     let display_path = args.path.display();
     let is_dir = std::fs::metadata(&args.path).with_context(|| format!("cannot read {display_path}"))?.is_dir();
     let (archive, details) = if is_dir {
         let dir = args.path.clone();
         let (name, client) = (args.name.clone(), client.clone());
         let packing = longshore_spawn::spawn_blocking(move || {
-            let mut file = tempfile::tempfile().context("cannot create a temporary file")?;
             let details = source::read_commit(&dir);
-            let mounts = pack_into(&dir, name, Some(&client), &mut file)?.mounts;
-            file.rewind()?;
-            Ok::<_, anyhow::Error>((file, VersionDetails { mounts, ..details }))
+            let (archive, report) = pack(&dir, name, Some(&client))?;
+            Ok::<_, anyhow::Error>((archive, VersionDetails { mounts: report.mounts, ..details }))
         });
         packing.await??
     } else if args.name.is_some() {
         return Err(CliError::usage("--name works only with a directory; an archive already has a name").into());
     } else {
-        (File::open(&args.path).with_context(|| format!("cannot read {display_path}"))?, VersionDetails::default())
+        (
+            AppArchive::open(&args.path).with_context(|| format!("cannot read {display_path}"))?,
+            VersionDetails::default(),
+        )
     };
     Ok((archive, VersionDetails { note: args.note.clone(), ..details }))
 }

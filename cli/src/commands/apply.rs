@@ -14,6 +14,7 @@ mod plan;
 mod preview;
 mod projects;
 mod report;
+mod traffic;
 
 pub use apps::Apps;
 pub use file::ApplyFile;
@@ -145,6 +146,7 @@ pub fn apply<'a>(
             });
         }
         wait_for_instances(remote, &apps, watched, &args.waves).await?;
+        traffic::print(client, &apps, &plan.deploy, &versions).await;
         check_all_applied(&plan.report)
     })
 }

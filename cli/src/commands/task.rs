@@ -9,7 +9,9 @@ use crate::common::Remote;
 use crate::common::delivery::describe_left_behind;
 use crate::common::delivery::task_before_stop;
 use crate::common::source::format_source;
-use crate::common::task::{describe_outboxes, describe_outdated_secrets, download, print_table, state_name};
+use crate::common::task::{
+    describe_download, describe_outboxes, describe_outdated_secrets, download, print_table, state_name,
+};
 use crate::output::print_fields;
 use crate::output::warn;
 use crate::output::{self, Table};
@@ -127,7 +129,7 @@ pub fn print_containers(containers: &[Container], is_wide: bool) -> anyhow::Resu
 fn describe_change(task: &Task) -> Option<String> {
     let change = task.change.as_ref()?;
     Some(match (download(task), change.opens) {
-        (Some(download), _) => format!("{}: {download}", change.phase),
+        (Some(download), _) => format!("{}: {}", change.phase, describe_download(task, download)),
         (None, Some(opens)) => format!("{}; the window opens at {}", change.phase, output::format_timestamp(opens)),
         (None, None) => change.phase.to_string(),
     })

@@ -1,32 +1,37 @@
 //! Packs, uploads and fetches apps.
 
-use crate::client::progress_reader;
-use crate::common::source;
+mod archive;
+mod difference;
+
+pub(crate) use archive::AppArchive;
+
 use crate::legacy;
 use crate::output::warn;
 use crate::output::{self, Progress, format_size};
 use anyhow::Context as _;
-use longshore_api::apps::{self, AppDetails, Deployed, PlannedArchive};
+use longshore_api::apps::{self, AppDetails, PlannedArchive};
 use longshore_api::{Client, Code, Error, cluster, nodes};
 use longshore_archive::image::architecture_of;
+use longshore_archive::parts::StoredImage;
 use longshore_archive::template::outdated_archive_warnings;
-use longshore_archive::{Destination, Limits, PackOptions, PackPhase, PackProgress, PackReport};
+use longshore_archive::{Cluster, Destination, Limits, PackOptions, PackPhase, PackProgress, PackReport};
 use longshore_wire::app::{COMPOSE_RUNTIME, LARGE_FORMAT, LINKS_FORMAT, MAX_SMALL_ARCHIVE_BYTES, Manifest};
 use longshore_wire::level::IMAGES;
 use longshore_wire::version::VersionDetails;
 use std::fs::File;
-use std::io::{BufWriter, Seek as _, Write as _};
+use std::io::{BufWriter, Write as _};
 use std::path::Path;
 
 const WRITE_BUFFER_BYTES: usize = 256 * 1024;
 
 /// Packs an app directory into `out`, and prints any warnings. `name` overrides the app name in the manifest. With
-/// the `client` of the cluster that will get the archive, this must run on a blocking thread.
+/// the `client` of the cluster that will get the archive, this must run on a blocking thread. The archive has holes in
+/// place of the `stored_images`.
 pub(crate) fn pack_into(
     dir: &Path,
     name: Option<String>,
     client: Option<&Client>,
-    out: &mut File,
+    (out, stored_images): (&mut File, &dyn Fn(&str) -> Vec<StoredImage>),
 ) -> anyhow::Result<PackReport> {
     let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
     let destination = || {
@@ -36,8 +41,9 @@ pub(crate) fn pack_into(
     };
     let mut progress = Progress::new(format!("packing {}", dir.display()), 0);
     let mut on_progress = |step| progress.show(|| describe_packing(step));
+    let cluster = Cluster { destination: &destination, images: stored_images };
     let report =
-        longshore_archive::pack_with_progress(dir, &PackOptions { name }, &mut out, &destination, &mut on_progress)?;
+        longshore_archive::pack_with_progress(dir, &PackOptions { name }, &mut out, &cluster, &mut on_progress)?;
     drop(progress);
     out.flush().context("cannot write the app archive")?;
     for note in &report.notes {
@@ -74,37 +80,6 @@ fn describe_packing(PackProgress { phase, done, total }: PackProgress) -> String
         PackPhase::Writing => "writing",
     };
     format!("{} {verb} {} of {}", output::progress_bar(done, total), format_size(done), format_size(total))
-}
-
-/// Uploads an archive. `source` is the path that the user gave, and appears only in messages.
-pub(crate) async fn upload(
-    client: &Client,
-    mut archive: File,
-    source: &Path,
-    details: VersionDetails,
-) -> anyhow::Result<Deployed> {
-    let display_path = source.display();
-    longshore_archive::sniff(&archive).with_context(|| format!("cannot deploy {display_path}"))?;
-    archive.rewind()?;
-    if !source.is_dir() {
-        warn_of_outdated_templates(&archive);
-        archive.rewind()?;
-    }
-
-    let bytes = archive.metadata()?.len();
-    check_size(client, bytes).await.with_context(|| format!("cannot deploy {display_path}"))?;
-    let query = source::to_query(client, details).await?;
-    let progress = Progress::new(format!("deploying {display_path}"), bytes);
-    let call =
-        client.call(apps::DEPLOY, []).query(&query).upload(progress_reader(archive.try_clone()?, progress), bytes);
-    let result = call.await;
-    // A cluster with control nodes of an older release may be below the feature level of the archive's format.
-    let is_too_old = |error: &Error| error.code() == Code::Unsupported || legacy::is_manifest_rejected(error);
-    if result.as_ref().is_err_and(is_too_old) {
-        archive.rewind()?;
-        explain_format(&archive);
-    }
-    Ok(result?)
 }
 
 /// Describes an archive for a dry run, as the cluster would record it.

@@ -172,7 +172,7 @@ pub(crate) async fn find_stragglers(remote: &Remote, targets: &Targets, summary:
 
 /// Uploads a file to the control node, with a progress bar.
 pub(crate) async fn upload(remote: &Remote, file: File, size: u64, name: impl Display) -> anyhow::Result<UploadedFile> {
-    let content = progress_reader(file, Progress::new(format!("uploading {name}"), size));
+    let content = progress_reader(file.into(), 0, Progress::new(format!("uploading {name}"), size));
     Ok(remote.api.call(files::UPLOAD, []).upload(content, size).await?)
 }
 

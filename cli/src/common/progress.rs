@@ -218,7 +218,12 @@ pub(crate) fn describe_downloads(instance: &Instance) -> Option<String> {
     let downloads = tasks.iter().filter_map(|task| Some((task, task::download(task)?)));
     Some(match downloads.max_by_key(|(_, download)| download.size.saturating_sub(download.bytes)) {
         Some((task, download)) if download.size >= MIN_DETAILED_DOWNLOAD_BYTES => {
-            format!("{} downloading ({}: {download})", tasks.len(), task::worker_name(task))
+            format!(
+                "{} downloading ({}: {})",
+                tasks.len(),
+                task::worker_name(task),
+                task::describe_download(task, download)
+            )
         }
         _ => format!("{} downloading", tasks.len()),
     })

@@ -44,6 +44,20 @@ pub(crate) fn download(task: &Task) -> Option<Download> {
     Some(Download { bytes: change.bytes?, size: change.size?, bytes_per_second: change.bytes_per_second? })
 }
 
+/// Describes that progress with the bytes that have crossed the line, if they are fewer than those of the archive.
+pub(crate) fn describe_download(task: &Task, download: Download) -> String {
+    match task.downloaded_bytes.filter(|received| *received < download.bytes - download.bytes / 10) {
+        Some(received) => {
+            format!(
+                "{} % done, {} downloaded",
+                download.bytes * 100 / download.size.max(1),
+                output::format_size(received)
+            )
+        }
+        None => download.to_string(),
+    }
+}
+
 /// Describes the undelivered records of a task's app on its worker.
 pub(crate) fn describe_outboxes(task: &Task) -> Option<String> {
     let describe = |outbox: &OutboxBacklog| {

@@ -193,7 +193,10 @@ pub(crate) fn describe_status(instance: &Instance, (ready, tasks): (usize, usize
         return format!("{bar} {ready} of {tasks} tasks ({elapsed} s)");
     }
     let action = if bytes < size { "downloading" } else { "unpacking" };
-    format!("{} {action} {} ({elapsed} s)", output::progress_bar(bytes, size), output::format_size(size))
+    // Workers before 0.9.0 report only the bytes of the archive.
+    let received = |task: &Task| task::download(task).map(|it| task.downloaded_bytes.unwrap_or(it.bytes));
+    let received = instance.tasks.iter().filter(|task| !is_offline(task)).filter_map(received).sum();
+    format!("{} {action}, {} so far ({elapsed} s)", output::progress_bar(bytes, size), output::format_size(received))
 }
 
 pub(crate) fn example<'a>(instance: &'a Instance, unsettled: &Unsettled) -> Option<&'a Task> {

@@ -3,16 +3,19 @@
 //! ```text
 //! blobs/<sha256>        complete and verified; created by an atomic rename, and immutable
 //! blobs/incoming/N      an upload in progress; removed on any error, and at the next start
+//! blobs/incoming/ID.part  a difference, which can be resumed; removed after an hour, and at the next start
 //! ```
 //!
 //! An uploaded archive is inspected, and every copy is checked against its digest. The replicated state determines which
 //! blobs are needed.
 
+mod differences;
 mod file_list;
 mod replication;
 mod send;
 mod verify;
 
+pub(crate) use differences::{Difference, Rebuilt};
 pub(crate) use replication::Replication;
 pub(crate) use send::{COMPRESSION_PERMITS, SendOptions, push_file, send_file, send_file_with};
 
@@ -116,18 +119,23 @@ impl Blobs {
     /// [`Code::TooLarge`], [`Code::Corrupt`] or [`Code::Invalid`] for a bad archive, [`Code::NoSpace`] if the disk is
     /// too full, and [`Code::Internal`] for a disk error.
     pub(crate) async fn store(&self, reader: impl AsyncRead + Unpin) -> Result<Inspection, Failure> {
-        let upload = Upload { kind: "archive", max_bytes: self.inner.limits.max_bytes, disk: &self.inner.disk };
-        let (incoming, _) = upload.receive(reader, self.incoming_path(), |_| Ok(())).await?;
+        let (incoming, _) = self.upload("archive").receive(reader, self.incoming_path(), |_| Ok(())).await?;
         let blobs = self.clone();
-        let verify_task = longshore_spawn::spawn_blocking(move || {
-            let path = incoming.path();
-            let file = fs::File::open(path).map_err(|error| disk_failure(path, &error))?;
-            let inspection = inspect(io::BufReader::with_capacity(CHUNK_BYTES, file), &blobs.inner.limits)
-                .map_err(|error| rejection_failure(&error))?;
-            blobs.commit(&incoming, inspection.digest)?;
-            Ok(inspection)
-        });
+        let verify_task = longshore_spawn::spawn_blocking(move || blobs.inspect_and_commit(&incoming, None));
         verify_task.await.map_err(|_| Failure::new(Code::Internal, "archive inspection panicked"))?
+    }
+
+    /// Stores a received archive, if it is valid and, where `app` is given, belongs to that. Blocks.
+    fn inspect_and_commit(&self, incoming: &TempFile, app: Option<&str>) -> Result<Inspection, Failure> {
+        let path = incoming.path();
+        let file = fs::File::open(path).map_err(|error| disk_failure(path, &error))?;
+        let inspection = inspect(io::BufReader::with_capacity(CHUNK_BYTES, file), &self.inner.limits)
+            .map_err(|error| rejection_failure(&error))?;
+        if let Some(app) = app.filter(|app| *app != inspection.manifest.name) {
+            return Err(Failure::new(Code::Invalid, format!("archive rejected: it is not a version of '{app}'")));
+        }
+        self.commit(incoming, inspection.digest)?;
+        Ok(inspection)
     }
 
     /// Stores a queued file, or an archive that another control node has inspected.
@@ -150,6 +158,10 @@ impl Blobs {
         let blobs = self.clone();
         let commit_task = longshore_spawn::spawn_blocking(move || blobs.commit(&incoming, digest));
         commit_task.await.map_err(|_| Failure::new(Code::Internal, "storing a file panicked"))?
+    }
+
+    fn upload(&self, kind: &'static str) -> Upload<'_> {
+        Upload { kind, max_bytes: self.inner.limits.max_bytes, disk: &self.inner.disk }
     }
 
     fn incoming_path(&self) -> PathBuf {

@@ -33,16 +33,28 @@ impl Upload<'_> {
     /// [`Code::Internal`] for a disk error.
     pub(super) async fn receive(
         &self,
-        mut reader: impl AsyncRead + Unpin,
+        reader: impl AsyncRead + Unpin,
         path: PathBuf,
-        mut on_chunk: impl FnMut(&[u8]) -> Result<(), Failure>,
+        on_chunk: impl FnMut(&[u8]) -> Result<(), Failure>,
     ) -> Result<(TempFile, u64), Failure> {
-        let Self { kind, max_bytes, disk } = self;
         let incoming = TempFile { path };
         let path = &incoming.path;
         let mut file = tokio::fs::File::create_new(path).await.map_err(|error| disk_failure(path, &error))?;
+        let total_bytes = self.copy(reader, (&mut file, path), 0, on_chunk).await?;
+        file.sync_all().await.map_err(|error| disk_failure(path, &error))?;
+        Ok((incoming, total_bytes))
+    }
+
+    /// Continues an upload that has `total_bytes` so far, and returns the new total.
+    pub(super) async fn copy(
+        &self,
+        mut reader: impl AsyncRead + Unpin,
+        (file, path): (&mut tokio::fs::File, &Path),
+        mut total_bytes: u64,
+        mut on_chunk: impl FnMut(&[u8]) -> Result<(), Failure>,
+    ) -> Result<u64, Failure> {
+        let kind = self.kind;
         let mut buffer = vec![0; CHUNK_BYTES];
-        let mut total_bytes = 0_u64;
         loop {
             let timed_out = |_| {
                 Failure::new(
@@ -56,17 +68,20 @@ impl Upload<'_> {
                 break;
             }
             total_bytes += count as u64;
-            if total_bytes > *max_bytes {
-                return Err(Failure::new(Code::TooLarge, format!("the {kind} exceeds the limit of {max_bytes} bytes")));
-            }
-            if !disk.fits(total_bytes) {
-                return Err(self.no_space_failure(total_bytes));
-            }
+            self.check_size(total_bytes)?;
             on_chunk(&buffer[..count])?;
             file.write_all(&buffer[..count]).await.map_err(|error| disk_failure(path, &error))?;
         }
-        file.sync_all().await.map_err(|error| disk_failure(path, &error))?;
-        Ok((incoming, total_bytes))
+        file.flush().await.map_err(|error| disk_failure(path, &error))?;
+        Ok(total_bytes)
+    }
+
+    pub(super) fn check_size(&self, total_bytes: u64) -> Result<(), Failure> {
+        let Self { kind, max_bytes, disk } = self;
+        if total_bytes > *max_bytes {
+            return Err(Failure::new(Code::TooLarge, format!("the {kind} exceeds the limit of {max_bytes} bytes")));
+        }
+        if disk.fits(total_bytes) { Ok(()) } else { Err(self.no_space_failure(total_bytes)) }
     }
 
     fn no_space_failure(&self, total_bytes: u64) -> Failure {

@@ -22,6 +22,10 @@ impl<T> Hashing<T> {
         self.count
     }
 
+    pub(crate) fn get_mut(&mut self) -> &mut T {
+        &mut self.inner
+    }
+
     /// Returns the digest and the byte count. Does not flush a writer.
     pub fn finish(self) -> (Digest, u64) {
         (Digest(self.hash.finalize().into()), self.count)

@@ -171,6 +171,12 @@ pub enum ArchiveError {
     /// The file at this path changed while it was being packed.
     #[error("'{0}' changed while it was being packed; try again")]
     Changed(String),
+    #[error(
+        "'{0}' is a git submodule that was never fetched; run `git submodule update --init --recursive`, or leave it out with `include`"
+    )]
+    MissingSubmodule(String),
+    #[error("'{0}' is a Git LFS pointer, and not the file itself; run `git lfs pull`, or leave it out with `include`")]
+    LfsPointer(String),
     /// The target directory already exists.
     #[error("{0} already exists")]
     Exists(PathBuf),

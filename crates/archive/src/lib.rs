@@ -25,6 +25,7 @@ pub mod layout;
 mod link;
 mod manifest;
 mod pack;
+pub mod parts;
 mod path;
 mod probe;
 mod read;
@@ -50,8 +51,8 @@ pub use dotenv::Dotenv;
 pub use error::ArchiveError;
 pub use manifest::parse as parse_manifest;
 pub use pack::{
-    Destination, PackOptions, PackPhase, PackProgress, PackReport, ProjectError, TEMP_FILE_PREFIX, is_metadata, pack,
-    pack_with_progress,
+    Cluster, Destination, PackOptions, PackPhase, PackProgress, PackReport, ProjectError, TEMP_FILE_PREFIX,
+    is_metadata, pack, pack_with_progress,
 };
 pub use probe::{ProbeError, check_address, http_target};
 pub use read::{Inspection, Limits, inspect, peek};

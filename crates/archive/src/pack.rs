@@ -1,5 +1,6 @@
 //! Packs an app's directory into an archive.
 
+mod checkout;
 mod collect;
 mod compose;
 mod docker;
@@ -12,6 +13,7 @@ pub use collect::is_metadata;
 pub use compose::ProjectError;
 
 use crate::app_toml::{self, APP_TOML, AppToml};
+use crate::parts::StoredImage;
 use crate::troy::{self, Libraries, MAIN_TROY, TROY};
 use crate::{ArchiveError, Hashing, Limits, layout, link, manifest, template, timetable};
 use collect::Selection;
@@ -27,7 +29,7 @@ use longshore_wire::version::DataMounts;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::Path;
 use std::process::Command;
 
@@ -53,19 +55,33 @@ pub struct Destination {
     pub accepts_huge: bool,
 }
 
+/// Asks the cluster that will get an archive. Packing does so only for an app with images, and at most once.
+pub struct Cluster<'a> {
+    /// The error is a message for users.
+    pub destination: &'a dyn Fn() -> Result<Destination, String>,
+    /// Returns the images of this app that an upload can refer to.
+    pub images: &'a dyn Fn(&str) -> Vec<StoredImage>,
+}
+
 /// The caller's side of one packing.
 struct Session<'a> {
     on_progress: &'a mut dyn FnMut(PackProgress),
-    find_destination: &'a dyn Fn() -> Result<Destination, String>,
+    cluster: &'a Cluster<'a>,
+    app: &'a str,
     destination: OnceCell<Result<Destination, String>>,
+    stored_images: OnceCell<Vec<StoredImage>>,
 }
 
 impl Session<'_> {
     fn destination(&self) -> Result<&Destination, ProjectError> {
         self.destination
-            .get_or_init(self.find_destination)
+            .get_or_init(self.cluster.destination)
             .as_ref()
             .map_err(|message| ProjectError::Destination(message.clone()))
+    }
+
+    fn stored_images(&self) -> &[StoredImage] {
+        self.stored_images.get_or_init(|| (self.cluster.images)(self.app))
     }
 }
 
@@ -74,8 +90,10 @@ impl Session<'_> {
 pub struct PackReport {
     /// The manifest in the archive.
     pub manifest: Manifest,
-    /// SHA-256 of the archive.
+    /// SHA-256 of the archive, unless images are omitted.
     pub digest: Digest,
+    /// The digests of the image files that the cluster has. The output has holes in their place.
+    pub omitted_images: BTreeSet<Digest>,
     /// Size of the archive in bytes.
     pub size: u64,
     /// Warnings to display to the user.
@@ -150,19 +168,23 @@ impl<'a> Meter<'a> {
 /// Fails if the directory is not an app, contains a special file or a link that points outside it, exceeds the default
 /// [`Limits`], or cannot be read.
 pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<PackReport, ArchiveError> {
-    pack_with_progress(dir, options, out, &|| Ok(Destination::default()), &mut |_| {})
+    let cluster = Cluster { destination: &|| Ok(Destination::default()), images: &|_| Vec::new() };
+    let io_error = |source| ArchiveError::io("archive", source);
+    let mut file = io::BufWriter::new(tempfile::tempfile().map_err(io_error)?);
+    let report = pack_with_progress(dir, options, &mut file, &cluster, &mut |_| {})?;
+    file.rewind().and_then(|()| io::copy(file.get_mut(), out)).and_then(|_| out.flush()).map_err(io_error)?;
+    Ok(report)
 }
 
 /// Like [`pack`], and calls `on_progress` at least once for each file. The first call follows the build command.
-/// `find_destination` is called only if the app's images depend on it. Its error is a message for users.
 ///
 /// # Errors
 /// As [`pack`].
 pub fn pack_with_progress(
     dir: &Path,
     options: &PackOptions,
-    out: &mut impl Write,
-    find_destination: &dyn Fn() -> Result<Destination, String>,
+    out: &mut (impl Write + Seek),
+    cluster: &Cluster<'_>,
     on_progress: &mut dyn FnMut(PackProgress),
 ) -> Result<PackReport, ArchiveError> {
     let mut app = read_app_toml(dir)?;
@@ -179,11 +201,13 @@ pub fn pack_with_progress(
     let limits = Limits::default();
 
     let selection = Selection::new(dir, &name, &app.include)?;
-    let mut session = Session { on_progress, find_destination, destination: OnceCell::new() };
+    let mut session =
+        Session { on_progress, cluster, app: &name, destination: OnceCell::new(), stored_images: OnceCell::new() };
     let Projects { mut images, mounts, env_files, warnings: of_projects } =
         compose::add_projects(&selection, &name, &mut app, &mut session)?;
     warnings.extend(of_projects);
     let mut files = selection.collect(&limits, session.on_progress)?;
+    checkout::check(&selection.root, &files)?;
     // `pack_images` needs the same feature level as a huge archive.
     let has_packed_images = app.flows.values().any(|flow| !flow.settings.packed_images.is_empty());
     let accepts_huge = || has_packed_images || session.destination().is_ok_and(|it| it.accepts_huge);
@@ -201,7 +225,7 @@ pub fn pack_with_progress(
     let AppToml { runtime, flows, requests, .. } = app;
     let fits_format_1 = |file: &FileEntry| file.link.is_none() && layout::fits_ustar(&file.path);
     let format = if files.iter().all(fits_format_1) { MANIFEST_FORMAT } else { LINKS_FORMAT };
-    let mut manifest = Manifest { format, name, sha256, runtime, flows, requests, files };
+    let mut manifest = Manifest { format, name: name.clone(), sha256, runtime, flows, requests, files };
     manifest::check(&manifest, &limits)?;
     manifest::check_templated_executables(&manifest)?;
     let mut json = encode_manifest(&mut manifest, &limits)?;
@@ -217,9 +241,9 @@ pub fn pack_with_progress(
         json = encode_manifest(&mut manifest, &limits)?;
     }
     let meter = Meter::new(PackPhase::Writing, manifest.files.iter().map(layout::content_len).sum(), on_progress);
-    let (digest, size) = write_archive(dir, (&libraries, &images), (&json, &manifest.files), meter, out)?;
+    let digest = write_archive(dir, (&libraries, &images), (&json, &manifest.files), meter, out)?;
     warnings.extend(warnings::find(&selection, &manifest, &env_files));
-    Ok(PackReport { manifest, digest, size, warnings, notes, mounts })
+    Ok(PackReport { manifest, digest, omitted_images: images.omitted(), size, warnings, notes, mounts })
 }
 
 pub(crate) fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
@@ -335,16 +359,17 @@ fn encode_manifest(manifest: &mut Manifest, limits: &Limits) -> Result<Vec<u8>, 
     Ok(json)
 }
 
-/// Writes the manifest `json` and its `files` to `out`. Returns the digest and the size of the archive.
+/// Writes the manifest `json` and its `files` to `out`. Returns the digest of what it has written.
 fn write_archive(
     dir: &Path,
     (libraries, images): (&Libraries, &Images),
     (json, files): (&[u8], &[FileEntry]),
     mut meter: Meter<'_>,
-    out: impl Write,
-) -> Result<(Digest, u64), ArchiveError> {
+    out: impl Write + Seek,
+) -> Result<Digest, ArchiveError> {
     let write_error = |source| ArchiveError::io("archive", source);
     let mut out = Hashing::new(out);
+    let omitted = images.omitted();
     let json_size = json.len() as u64;
     for part in [&layout::manifest_header(json_size).map_err(write_error)?, json, layout::padding(json_size)] {
         out.write_all(part).map_err(write_error)?;
@@ -353,6 +378,9 @@ fn write_archive(
         out.write_all(&layout::header(file).map_err(write_error)?).map_err(write_error)?;
         if let Some(text) = libraries.get(&file.path) {
             meter.copy(text.as_bytes(), &mut out).map_err(write_error)?;
+        } else if file.path.starts_with(crate::compose::IMAGES_DIR) && omitted.contains(&file.sha256) {
+            out.get_mut().seek_relative(file.size.cast_signed()).map_err(write_error)?;
+            meter.add(file.size);
         } else if file.link.is_none() && !manifest::is_empty_marker(file) {
             let path = dir.join(&file.path);
             let file_error = |source| ArchiveError::io(path.display(), source);
@@ -366,5 +394,5 @@ fn write_archive(
         out.write_all(layout::padding(layout::content_len(file))).map_err(write_error)?;
     }
     out.write_all(&layout::END).and_then(|()| out.flush()).map_err(write_error)?;
-    Ok(out.finish())
+    Ok(out.finish().0)
 }

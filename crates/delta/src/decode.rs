@@ -38,11 +38,24 @@ impl error::Error for DecodeError {}
 ///
 /// # Errors
 /// See [`DecodeError`].
-pub fn decode(
+pub fn decode(input: impl BufRead, base: &dyn Base, offset: u64, out: &mut impl Write) -> Result<(), DecodeError> {
+    decode_pieces(input, base, offset, out, |header, dictionary| crc32fast::hash(dictionary) == header.dictionary_crc)
+}
+
+/// Like [`decode`], for the output of [`encode_upload`](crate::encode_upload), which has no checksums of the base.
+///
+/// # Errors
+/// See [`DecodeError`].
+pub fn decode_upload(input: impl BufRead, base: &dyn Base, out: &mut impl Write) -> Result<(), DecodeError> {
+    decode_pieces(input, base, 0, out, |_, _| true)
+}
+
+fn decode_pieces(
     mut input: impl BufRead,
     base: &dyn Base,
     mut offset: u64,
     out: &mut impl Write,
+    is_intact: fn(&Header, &[u8]) -> bool,
 ) -> Result<(), DecodeError> {
     let mut dictionary = Vec::with_capacity(MAX_DICTIONARY_BYTES);
     while !input.fill_buf().map_err(DecodeError::Io)?.is_empty() {
@@ -52,7 +65,7 @@ pub fn decode(
             _ => return Err(DecodeError::Invalid("a piece is out of order")),
         };
         let is_read = read_dictionary(base, &header.ranges, &mut dictionary).is_ok();
-        if !is_read || crc32fast::hash(&dictionary) != header.dictionary_crc {
+        if !is_read || !is_intact(&header, &dictionary) {
             return Err(DecodeError::DamagedBase);
         }
         if header.payload_size > 0 {

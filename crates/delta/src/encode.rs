@@ -121,7 +121,7 @@ fn select_ranges(matches: &[Match], piece_size: usize, base_size: usize) -> Vec<
 fn compress(base: &dyn Base, ranges: Vec<Range<usize>>, start: usize, content: &[u8]) -> io::Result<Vec<u8>> {
     let mut dictionary = Vec::new();
     read_dictionary(base, &ranges, &mut dictionary)?;
-    let payload = frame(content, &dictionary)?;
+    let payload = frame(content, &dictionary, COMPRESSION_LEVEL)?;
     let dictionary_crc = crc32fast::hash(&dictionary);
     let header = Header {
         start,
@@ -139,15 +139,15 @@ fn subtract(base: &dyn Base, ranges: Vec<Range<usize>>, start: usize, content: &
     let mut aligned = Vec::new();
     read_dictionary(base, &ranges, &mut aligned)?;
     let remainder: Vec<u8> = content.iter().zip(&aligned).map(|(new, old)| new.wrapping_sub(*old)).collect();
-    let payload = frame(&remainder, &[])?;
+    let payload = frame(&remainder, &[], COMPRESSION_LEVEL)?;
     let dictionary_crc = crc32fast::hash(&aligned);
     let header =
         Header { start, size: content.len(), payload_size: payload.len(), dictionary_crc, is_subtracted: true, ranges };
     Ok([header.to_bytes(), payload].concat())
 }
 
-fn frame(content: &[u8], prefix: &[u8]) -> io::Result<Vec<u8>> {
-    let mut encoder = Encoder::with_ref_prefix(Vec::new(), COMPRESSION_LEVEL, prefix)?;
+pub(crate) fn frame(content: &[u8], prefix: &[u8], level: i32) -> io::Result<Vec<u8>> {
+    let mut encoder = Encoder::with_ref_prefix(Vec::new(), level, prefix)?;
     encoder.set_pledged_src_size(Some(content.len() as u64))?;
     encoder.window_log(WINDOW_LOG)?;
     // Tar headers and code repeat so often that the ordinary search misses the long matches.

@@ -17,7 +17,7 @@ const WINDOW_BYTES: usize = 32;
 const SKETCH_KEYS: usize = 256;
 
 /// A pseudo-random number for each byte value, for a gear hash.
-const GEAR: [u64; 256] = {
+pub(crate) const GEAR: [u64; 256] = {
     let mut table = [0; 256];
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut byte = 0;

@@ -3,7 +3,7 @@
 //!
 //! A difference is a sequence of independent pieces. Each names some ranges of the base, and holds up to 1 MiB of the
 //! target, compressed with those ranges as the dictionary, or after subtracting them. The ranges are found by content, so data that has moved
-//! still matches. All I/O is blocking.
+//! still matches. An encoder that lacks the base works from its [`Signature`]. All I/O is blocking.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -12,10 +12,14 @@ mod decode;
 mod encode;
 mod index;
 mod piece;
+mod signature;
+mod upload;
 
-pub use decode::{DecodeError, decode};
+pub use decode::{DecodeError, decode, decode_upload};
 pub use encode::{encode_piece, encode_plain_piece, trim_piece};
 pub use index::{Index, Sketch};
+pub use signature::{Part, Signature};
+pub use upload::encode_upload;
 
 use std::fs::File;
 use std::io;

@@ -152,6 +152,9 @@ pub struct DeploymentStatus {
     /// Why the worker could not prepare another run of a task that is running. Workers before 0.9.0 send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_obstacle: Option<StatusMessage>,
+    /// The bytes that this worker process has received for the desired archive. Workers before 0.9.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub downloaded_bytes: Option<u64>,
     /// The services of a Compose project that are failing, or were stopped through the engine over a minute ago.
     /// Workers before 0.8.0 send none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

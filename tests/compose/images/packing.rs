@@ -4,6 +4,7 @@ use super::{IMAGE, push, start_registry};
 use crate::docker::registry as private;
 use crate::harness::compose::{Fleet, assert_applied};
 use crate::harness::engine::Engine;
+use crate::harness::process::BINARY;
 use longshore_testkit::has_executables;
 
 const PACKED: (&str, &str) = ("app.toml", "runtime = 'compose'\n[flows.main]\npack_images = true\n");
@@ -121,5 +122,35 @@ fn a_tag_is_followed_after_its_image_was_packed_or_left_behind() {
     push(&fleet.engine, "second");
     assert_applied(fleet.apply(&[("compose.yaml", &project(IMAGE, ", hostname: new"))], &[]), true, &["moved tag"]);
     assert_eq!(fleet.exec("web", "echo $BUILD"), "second");
+    fleet.stop();
+}
+
+#[test]
+fn an_image_that_the_cluster_has_is_neither_pulled_nor_saved_again() {
+    if !has_executables(&["docker-registry", "nsenter"]) {
+        return;
+    }
+    let Some(fleet) = Fleet::start() else { return };
+    let packer = Engine::second();
+    let _registry = start_registry(&packer);
+    push(&packer, "first");
+    assert_applied(fleet.apply_with(&packer, &[PACKED, ("compose.yaml", &project(IMAGE, ""))], &[]), true, &[]);
+    packer.shell(&format!("docker rmi {IMAGE}"));
+    let since = packer.shell("date +%s.%N");
+
+    // Buildx asks the registry itself, so the command needs the engine's network.
+    let apply = format!("nsenter --net --target {} {BINARY} --api {} apply -f", packer.process.id(), fleet.cli.api);
+    let apply = format!("{apply} {}/fleet.toml 2>&1", fleet.engine.dir.path().display());
+    assert!(packer.shell(&apply).contains("no changes"));
+    let app = fleet.write("stack", &[("compose.yaml", &project(IMAGE, ", hostname: new"))]);
+    let output = packer.shell(&apply);
+    assert!(output.contains(" KiB for ") && !output.contains("changes the image"), "{output}");
+    assert_eq!(fleet.exec("web", "echo $(hostname) $BUILD"), "new first");
+    let events = packer.shell(&format!("docker events --since {since} --until $(date +%s.%N) --filter type=image"));
+    assert!(!events.contains(" pull ") && !events.contains(" save "), "{events}");
+
+    let packed = packer.shell(&format!("{BINARY} app pack {} 2>&1", app.display()));
+    let deployed = fleet.cli.json(&["app", "list"])[0]["sha256"].as_str().unwrap().to_owned();
+    assert!(packed.contains(&deployed) && output.contains(&deployed), "{deployed}: {packed}\n{output}");
     fleet.stop();
 }

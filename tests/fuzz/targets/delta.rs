@@ -1,6 +1,6 @@
 //! Fuzzes the decoder of differences, and the encoder with it.
 
-use longshore_delta::{Index, PIECE_BYTES, decode, encode_piece};
+use longshore_delta::{Index, PIECE_BYTES, Signature, decode, decode_upload, encode_piece, encode_upload};
 
 /// Any input is decoded within bounds or rejected. Taken as content, it survives a round trip.
 pub(crate) fn run(data: &[u8]) {
@@ -15,5 +15,16 @@ pub(crate) fn run(data: &[u8]) {
     let piece = encode_piece(&base, &index, 0, &target).expect("the base is readable");
     out.clear();
     decode(piece.as_slice(), &base, 0, &mut out).expect("an encoded piece is valid");
+    assert!(out == target);
+
+    let _ = decode_upload(data, &base, &mut std::io::sink());
+    let upload = |signature: &Signature| {
+        let mut difference = Vec::new();
+        encode_upload((&target, target.len()), &[], signature, &mut difference, &mut drop).map(|()| difference)
+    };
+    let _ = Signature::from_bytes(data).map(|signature| upload(&signature));
+    let difference = Signature::build(&base, base.len(), &[]).and_then(|signature| upload(&signature));
+    out.clear();
+    decode_upload(difference.expect("both are readable").as_slice(), &base, &mut out).expect("an upload is valid");
     assert!(out == target);
 }

@@ -9,7 +9,6 @@ use super::{
 use bytes::Bytes;
 use longshore_delta::{Base, DecodeError, decode};
 use longshore_spawn::spawn_blocking;
-use longshore_transport::Stream;
 use longshore_wire::file::DeltaGet;
 use longshore_wire::{Code, Digest, Failure, class, encode};
 use std::fs::File;
@@ -129,14 +128,15 @@ impl Downloader {
             bases: bases.iter().map(|base| base.digest).collect(),
             base_damaged: damaged_at == Some(offset),
         };
-        let mut stream = session.open(class::FILE_GET_DELTA, encode(&request)).await?;
+        let mut stream =
+            self.meter.count(source.digest(), session.open(class::FILE_GET_DELTA, encode(&request)).await?);
         let mut chosen = Digest([0; 32]);
         timeout(STALL_TIMEOUT, stream.read_exact(&mut chosen.0)).await.map_err(stall_failure)?.map_err(read_failure)?;
         let unknown = || Failure::new(Code::Invalid, "the control node chose a base that this worker did not offer");
         let base = bases.iter().find(|base| base.digest == chosen).ok_or_else(unknown)?.clone();
         // The decoder never touches the file, so that nothing is written after this future is dropped.
         let (sender, mut receiver) = mpsc::channel(QUEUED_BUFFERS);
-        let decoder = spawn_blocking(move || rebuild(stream, base, offset, &sender));
+        let decoder = spawn_blocking(move || rebuild(Box::new(stream), base, offset, &sender));
         let rebuilt = futures_util::stream::poll_fn(move |context| receiver.poll_recv(context));
         let copied = copy_to_file(StreamReader::new(rebuilt), file, offset, source.size()).await;
         match decoder.await.map_err(|_| Failure::new(Code::Internal, "the decoder panicked"))? {
@@ -154,6 +154,7 @@ impl Downloader {
     }
 }
 
+type Stream = Box<dyn tokio::io::AsyncRead + Unpin + Send>;
 type RebuiltSender = mpsc::Sender<io::Result<Bytes>>;
 
 /// Decodes a stream into `output`, which ends with an error unless the target is complete. Blocks.

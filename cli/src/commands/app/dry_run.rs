@@ -4,7 +4,7 @@ use super::open_archive;
 use crate::args::app::Deploy;
 use crate::args::rollout::RolloutOptions;
 use crate::common::Remote;
-use crate::common::apps::{describe_archive, describe_unchecked};
+use crate::common::apps::{AppArchive, describe_archive, describe_unchecked};
 use crate::common::options;
 use crate::common::plan;
 use crate::common::services;
@@ -33,7 +33,7 @@ struct DryRun {
 /// Packs the app and prints the plan. `upgrade` has the rollout options if `--upgrade` is set.
 pub(super) async fn run(remote: &Remote, source: &Deploy, upgrade: Option<&RolloutOptions>) -> anyhow::Result<()> {
     let client = &remote.api;
-    let (file, details) = open_archive(client, source).await?;
+    let (AppArchive { file, .. }, details) = open_archive(client, source, AppArchive::pack_whole).await?;
     let archive = longshore_archive::inspect(BufReader::new(file), &Limits::default())
         .with_context(|| format!("{} is not a valid archive", source.path.display()))?;
     let app = archive.manifest.name.clone();

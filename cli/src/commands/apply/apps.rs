@@ -2,9 +2,7 @@
 
 use super::file::ApplyFile;
 use super::file::Flow;
-use crate::common::apps::details_without_files;
-use crate::common::apps::pack_into;
-use crate::common::apps::upload;
+use crate::common::apps::{AppArchive, details_without_files};
 use crate::common::arguments::describe_mistyped;
 use crate::common::source::read_commit;
 use crate::common::source::warn_of_unstored_note;
@@ -21,9 +19,8 @@ use longshore_wire::level::{ADOPTION, FIRST};
 use longshore_wire::version::VersionDetails;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io::{BufReader, Seek as _};
-use std::path::{Path, PathBuf};
+use std::io::BufReader;
+use std::path::Path;
 
 /// The archives of an apply file, and the resolved flow of each instance.
 pub struct Apps {
@@ -34,10 +31,7 @@ pub struct Apps {
 
 /// A packed app that an apply file refers to.
 pub(super) struct Archive {
-    /// The directory or archive named in the apply file.
-    source: PathBuf,
-    /// The archive file: `source` itself, or the unnamed temporary file that it was packed into.
-    file: fs::File,
+    pub(super) content: AppArchive,
     pub(super) manifest: Manifest,
     pub(super) sha256: String,
     pub(super) details: VersionDetails,
@@ -118,7 +112,13 @@ impl Apps {
     pub(super) async fn find_versions(&mut self, client: &Client) -> anyhow::Result<()> {
         let deployed: BTreeSet<String> =
             client.call(apps::LIST, []).await?.into_iter().map(|summary| summary.app).collect();
-        for archive in self.archives.iter_mut().filter(|archive| deployed.contains(&archive.manifest.name)) {
+        for archive in &mut self.archives {
+            if let Some(sha256) = archive.content.find_digest(client).await? {
+                archive.sha256 = sha256;
+            }
+            if !deployed.contains(&archive.manifest.name) {
+                continue;
+            }
             let versions = details_without_files(client, &archive.manifest.name).await?.versions.into_iter();
             archive.versions =
                 versions.filter(|entry| entry.sha256 == archive.sha256).map(|entry| entry.version).collect();
@@ -128,7 +128,7 @@ impl Apps {
 
     /// Deploys the archives whose indexes are in `new`. Returns the newest version of every archive, by index.
     pub(super) async fn deploy(
-        &self,
+        &mut self,
         client: &Client,
         new: &[usize],
         note: Option<&String>,
@@ -140,11 +140,9 @@ impl Apps {
             self.archives.iter().for_each(|archive| warn_of_unstored_note(&archive.manifest.name));
         }
         for index in new {
-            let Archive { source, file, details, .. } = &self.archives[*index];
-            let mut archive = file.try_clone()?;
-            archive.rewind()?;
+            let Archive { content, details, .. } = &mut self.archives[*index];
             let details = VersionDetails { note: note.cloned(), ..details.clone() };
-            versions.insert(*index, upload(client, archive, source, details).await?.version);
+            versions.insert(*index, content.deploy(client, details).await?.version);
         }
         Ok(versions)
     }
@@ -154,26 +152,18 @@ impl Archive {
     /// Reads the manifest of an archive file, or packs a directory.
     fn read(source: &Path, client: Option<&Client>) -> anyhow::Result<Self> {
         let mut details = VersionDetails::default();
-        let (file, manifest, digest) = if source.is_dir() {
+        let (content, manifest, digest) = if source.is_dir() {
             details = read_commit(source);
-            let mut file = tempfile::tempfile().context("cannot create the temporary app archive")?;
-            let report = pack_into(source, None, client, &mut file)?;
+            let (content, report) = AppArchive::pack(source, None, client)?;
             details.mounts = report.mounts;
-            (file, report.manifest, report.digest)
+            (content, report.manifest, report.digest)
         } else {
-            let file = fs::File::open(source)?;
-            let archive = longshore_archive::inspect(BufReader::new(&file), &Limits::default())
+            let content = AppArchive::open(source)?;
+            let archive = longshore_archive::inspect(BufReader::new(&content.file), &Limits::default())
                 .with_context(|| format!("{} is not a valid archive", source.display()))?;
-            (file, archive.manifest, archive.digest)
+            (content, archive.manifest, archive.digest)
         };
-        Ok(Self {
-            source: source.to_owned(),
-            file,
-            manifest,
-            sha256: digest.to_string(),
-            details,
-            versions: BTreeSet::new(),
-        })
+        Ok(Self { content, manifest, sha256: digest.to_string(), details, versions: BTreeSet::new() })
     }
 }
 

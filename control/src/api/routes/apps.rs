@@ -1,5 +1,7 @@
 //! `/v1/apps`: deploys, lists, describes and removes apps.
 
+mod uploads;
+
 use crate::api::middleware::access::CallerName;
 use crate::api::views::data::{announce_removal, expiry_warning};
 use crate::api::views::outbox;
@@ -9,6 +11,7 @@ use axum::body::Body;
 use futures_util::TryStreamExt;
 use longshore_api::apps::{self, App, AppDetails, AppRemoved, DeployQuery, Deployed, RemoveAppQuery, RemovedData};
 use longshore_api::{Consistency, ReadQuery};
+use longshore_archive::Inspection;
 use longshore_http::{ClientConnection, Input, Problem};
 use longshore_state::{Command, Reply, State};
 use longshore_wire::app::LARGE_FORMAT;
@@ -21,17 +24,25 @@ use std::io;
 use tokio_util::io::StreamReader;
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.add(apps::LIST, list).add(apps::DEPLOY, deploy).add(apps::SHOW, show).add(apps::REMOVE, remove)
+    uploads::routes(routes)
+        .add(apps::LIST, list)
+        .add(apps::DEPLOY, deploy)
+        .add(apps::SHOW, show)
+        .add(apps::REMOVE, remove)
 }
 
-/// Stores the archive, replicates it to a majority of the control nodes, and then commits the app.
 async fn deploy(api: Api, input: Input<0, DeployQuery, Body>) -> Result<Deployed, Problem> {
     let connection = input.extension::<ClientConnection>();
-    let mut details = parse_details(input.query)?;
+    let details = parse_details(input.query)?;
     let body = input.body;
     connection.reserve(UPLOAD_MEMORY_BYTES)?;
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
     let inspection = api.blobs.store(std::pin::pin!(reader)).await?;
+    install(&api, inspection, details).await
+}
+
+/// Replicates a stored archive to a majority of the control nodes, and then commits the app.
+async fn install(api: &Api, inspection: Inspection, mut details: VersionDetails) -> Result<Deployed, Problem> {
     let digest = inspection.digest;
     let size = inspection.size;
     let mut manifest = inspection.manifest;

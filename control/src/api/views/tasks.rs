@@ -111,6 +111,7 @@ pub(crate) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         wanted_version: Some(task.version),
         specification: Some(task.spec()),
         change: task.change().map(describe_change),
+        downloaded_bytes: status.and_then(|status| status.deployment.as_ref()?.downloaded_bytes),
         change_failure: state.flows().verdicts().change_failure(task),
         verdict: Some(verdict(state, task, view.state, view.since_ms)),
         rollout_stage: state.rollouts().stage(task).map(enums::rollout_stage),

@@ -190,7 +190,8 @@ impl Replication {
             digests
         };
         let blobs = self.blobs.clone();
-        let unused = filter_unreferenced(spawn_blocking(move || blobs.list_expired()).await??);
+        let list_expired = move || blobs.remove_abandoned_differences().and_then(|()| blobs.list_expired());
+        let unused = filter_unreferenced(spawn_blocking(list_expired).await??);
         // A lagging or partitioned node does not know all apps, and may hold the last copy of an archive.
         if unused.is_empty() || self.group.read_index().await.is_err() {
             return Ok(());

@@ -2,10 +2,12 @@
 
 use super::{Meter, PackPhase, PackProgress};
 use crate::Limits;
-use crate::compose::{ComposeError, check, items};
+use crate::compose::{ComposeError, check, entries, items};
 use crate::image::{ImageError, OWN_ARCHITECTURE, SavedImage, architecture_of};
+use crate::parts::StoredImage;
 use crate::registry::{self, DOCKER_HUB};
-use serde_json::Value;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::process::{Command, Output, Stdio};
@@ -17,8 +19,14 @@ pub enum DockerError {
     NotInstalled(io::Error),
     #[error("{0}")]
     Failed(ComposeError),
-    #[error("{0}; if it is private, run `docker login`, and to pack this machine's copy, set `pull_policy: missing`")]
+    #[error("{0}; if it is private, run `docker login`")]
+    Login(ComposeError),
+    #[error("{0}; to pack this machine's copy, set `pull_policy: missing`")]
     Pull(ComposeError),
+    #[error(
+        "Docker has this digest for another CPU, and its classic image store keeps only one; give each platform its own digest, or use the containerd image store ({0})"
+    )]
+    DigestOfOtherCpu(ComposeError),
     #[error("it is for {actual}, and not for {wanted}")]
     Platform { actual: String, wanted: String },
     #[error("it is larger than an archive may be, which is {} GiB", Limits::default().max_bytes >> 30)]
@@ -60,9 +68,63 @@ impl Image {
                     "this machine's '{name}' is packed, because its pull has failed ({cause}); if that is intended, set `pull_policy: missing`"
                 )))
             }
-            Err(DockerError::Failed(cause)) => Err(DockerError::Pull(cause)),
+            Err(DockerError::Failed(cause)) => Err(match registry::PullFailure::of(&cause.to_string()) {
+                registry::PullFailure::Unauthorized => DockerError::Login(cause),
+                registry::PullFailure::Other if self.name.contains('@') && self.inspect().is_ok() && !is_present() => {
+                    DockerError::DigestOfOtherCpu(cause)
+                }
+                _ if is_present() => DockerError::Pull(cause),
+                _ => DockerError::Failed(cause),
+            }),
             pulled => pulled.map(|_| None),
         }
+    }
+
+    /// Returns the stored image that a pull would get, with its reference, if the engine lacks the image.
+    pub(super) fn find_at_registry<'a>(
+        &self,
+        policy: &str,
+        stored: &'a [StoredImage],
+    ) -> Option<(String, &'a StoredImage)> {
+        let fits = |image: &&StoredImage| {
+            self.fits(&json!({"Architecture": image.config["architecture"], "Variant": image.config["variant"]}))
+        };
+        let find = |is_wanted: &dyn Fn(&String) -> bool| {
+            stored.iter().filter(fits).find(|image| image.references.iter().any(is_wanted))
+        };
+        find(&|reference| reference.starts_with(&self.name))?;
+        if policy == "never" || self.inspect().is_ok_and(|image| self.fits(&image)) {
+            return None;
+        }
+        let reference = if self.name.contains('@') { self.name.clone() } else { self.resolve_tag()? };
+        let image = find(&|other| *other == reference)?;
+        Some((reference, image))
+    }
+
+    /// Returns `NAME@DIGEST` as the registry has it now. That needs the Buildx plugin.
+    fn resolve_tag(&self) -> Option<String> {
+        let output = run(&mut self.command(&["buildx", "imagetools", "inspect", "--format={{json .Manifest}}"], None));
+        let manifest = serde_json::from_slice::<Value>(&output.ok()?.stdout).ok()?;
+        Some(format!("{}@{}", self.name, manifest["digest"].as_str()?))
+    }
+
+    /// Returns the stored image that equals the engine's. The containerd image store does not tell the digest of an
+    /// image's configuration, so this compares what is in it.
+    pub(super) fn find_local_copy<'a>(&self, stored: &'a [StoredImage]) -> Option<&'a StoredImage> {
+        let image = stored.first().and_then(|_| self.inspect().ok()).filter(|image| self.fits(image))?;
+        let time = |time: &Value| time.as_str()?.parse::<jiff::Timestamp>().ok();
+        let settings = |config: &Value| {
+            let is_set = |value: &Value| ![json!(null), json!(""), json!(false), json!([]), json!({})].contains(value);
+            BTreeMap::from_iter(
+                entries(config).filter(|(_, value)| is_set(value)).map(|(key, it)| (key.clone(), it.clone())),
+            )
+        };
+        stored.iter().find(|StoredImage { config, .. }| {
+            image["RootFS"]["Layers"] == config["rootfs"]["diff_ids"]
+                && image["Architecture"] == config["architecture"]
+                && time(&image["Created"]) == time(&config["created"])
+                && settings(&image["Config"]) == settings(&config["config"])
+        })
     }
 
     /// Returns the name, followed by the image's digest at its registry if it has one.
@@ -168,7 +230,6 @@ fn run(command: &mut Command) -> Result<Output, DockerError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn a_copy_for_another_platform_does_not_replace_a_pull() {

@@ -3,9 +3,12 @@
 use super::{Meter, PackPhase, PackProgress};
 use crate::compose::IMAGES_DIR;
 use crate::image::{ImageError, SavedImage};
+use crate::parts::StoredImage;
 use crate::{Hashing, manifest};
+use longshore_wire::Digest;
 use longshore_wire::app::FileEntry;
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Seek as _};
 
@@ -20,7 +23,8 @@ pub(super) struct Images {
 
 struct ImageFile {
     entry: FileEntry,
-    file: File,
+    /// `None` if the cluster has it.
+    file: Option<File>,
     /// The image as it was saved, if that is smaller.
     compressed: Option<SavedImage>,
 }
@@ -37,13 +41,26 @@ impl Images {
         let mut meter = Meter::new(PackPhase::Checking, saved.size(), on_progress);
         saved.write_normal(BufWriter::with_capacity(BUFFER_BYTES, &file), &mut |bytes| meter.add(bytes))?;
         let entry = describe(path, &file)?;
-        if let Some(same) = self.files.iter().find(|other| other.entry.sha256 == entry.sha256) {
-            self.link(path, &same.entry.path.clone());
-        } else {
-            let is_compressed = saved.size() < entry.size - entry.size / 100;
-            self.files.push(ImageFile { entry, file, compressed: is_compressed.then_some(saved) });
-        }
+        let is_compressed = saved.size() < entry.size - entry.size / 100;
+        self.insert(ImageFile { entry, file: Some(file), compressed: is_compressed.then_some(saved) });
         Ok(())
+    }
+
+    pub(super) fn add_stored(&mut self, path: &str, StoredImage { sha256, size, .. }: &StoredImage) {
+        let entry = FileEntry { sha256: *sha256, size: *size, ..manifest::entry(path, b"") };
+        self.insert(ImageFile { entry, file: None, compressed: None });
+    }
+
+    fn insert(&mut self, image: ImageFile) {
+        match self.files.iter().find(|other| other.entry.sha256 == image.entry.sha256) {
+            Some(same) => self.link(&image.entry.path, &same.entry.path.clone()),
+            None => self.files.push(image),
+        }
+    }
+
+    /// The digests of the files that only the cluster has.
+    pub(super) fn omitted(&self) -> BTreeSet<Digest> {
+        self.files.iter().filter(|image| image.file.is_none()).map(|image| image.entry.sha256).collect()
     }
 
     pub(super) fn link(&mut self, path: &str, target: &str) {
@@ -57,7 +74,7 @@ impl Images {
 
     /// Opens the image with this archive path, if there is one.
     pub(super) fn open(&self, path: &str) -> Option<io::Result<File>> {
-        let mut file = &self.files.iter().find(|image| image.entry.path == path)?.file;
+        let mut file = self.files.iter().find(|image| image.entry.path == path)?.file.as_ref()?;
         Some(file.rewind().and_then(|()| file.try_clone()))
     }
 
@@ -79,9 +96,9 @@ impl Images {
                 && size > max_bytes
             {
                 size -= image.entry.size;
-                image.file = tempfile::tempfile()?;
-                saved.write_as_saved(BufWriter::with_capacity(BUFFER_BYTES, &image.file), &[])?;
-                image.entry = describe(&image.entry.path, &image.file)?;
+                let file = &*image.file.insert(tempfile::tempfile()?);
+                saved.write_as_saved(BufWriter::with_capacity(BUFFER_BYTES, file), &[])?;
+                image.entry = describe(&image.entry.path, file)?;
                 size += image.entry.size;
                 paths.push(image.entry.path.clone());
             }

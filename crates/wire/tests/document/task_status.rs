@@ -26,6 +26,7 @@ fn deployment_status_fields_are_documented() {
         verdict: Some(longshore_wire::verdict::Verdict::Healthy),
         impairment: Some(String::new().into()),
         start_obstacle: Some(String::new().into()),
+        downloaded_bytes: Some(1),
         unlisted_secrets: [("api".to_owned(), 1)].into(),
         down_services: vec!["web".to_owned()],
         service_failure: Some(longshore_wire::deployment::ServiceFailure {

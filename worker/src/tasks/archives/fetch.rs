@@ -60,6 +60,11 @@ impl Archives {
         Some((self.downloader.spool.received_bytes(digest), size))
     }
 
+    /// Returns the bytes on the line for an archive that this worker process has recently downloaded.
+    pub(crate) fn downloaded_bytes(&self, digest: Digest) -> Option<u64> {
+        self.downloader.meter.bytes(digest)
+    }
+
     /// Returns when and why a download has just failed, if this worker cannot store or unpack the archive.
     pub(crate) fn recent_download_failure(&self, digest: Digest) -> Option<(u64, String)> {
         let (failed_at, reason) = self.state().failed_fetches.get(&digest)?.clone();

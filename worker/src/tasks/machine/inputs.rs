@@ -17,6 +17,8 @@ pub(crate) struct Inputs {
     awaited_archive: Option<Digest>,
     /// The reported progress of the download, and when it was measured.
     pub(super) progress: Option<(Download, u64)>,
+    /// The bytes on the line for the desired archive.
+    pub(super) downloaded_bytes: Option<u64>,
     /// Why the download has failed, unless it has advanced since.
     pub(super) download_failure: Option<String>,
     /// When the desired specification was last requested.
@@ -64,6 +66,14 @@ impl Inputs {
             self.download_failure = None;
         }
         self.progress = Some((Download { bytes, size, bytes_per_second }, now));
+    }
+
+    /// Records the bytes on the line for the desired archive. During a download they change only with its progress,
+    /// because each change is a report.
+    pub(crate) fn record_downloaded_bytes(&mut self, bytes: Option<u64>, now: u64) {
+        if self.progress.is_none_or(|(_, measured_at)| measured_at == now) {
+            self.downloaded_bytes = bytes;
+        }
     }
 
     /// Records that this worker cannot store or unpack the awaited archive, unless it has been requested again since.

@@ -102,6 +102,10 @@ impl Specs {
         !self.is_hand_run() && self.last_good.as_ref().is_some_and(adoption::is_hand_run)
     }
 
+    pub(crate) fn desired_archive(&self) -> longshore_wire::Digest {
+        self.staged.as_ref().map_or(&self.active, |staged| &staged.spec).digest
+    }
+
     /// Returns the active specification, or the one that is to replace a hand-run project.
     pub(crate) fn own(&self) -> &TaskSpec {
         match &self.staged {

@@ -147,6 +147,7 @@ impl TaskMachine {
             waiting: if let State::Waiting(reason) = self.state(now) { Some(reason) } else { None },
             impairment: self.impairment().map(Into::into),
             start_obstacle: self.start_obstacle().map(Into::into),
+            downloaded_bytes: self.inputs.downloaded_bytes,
             down_services: run.map(Run::down_services).unwrap_or_default(),
             service_failure: process.history.evidence.service_failure.clone(),
             lacks_time_zone: !self.time_zone.is_known(),

@@ -7,6 +7,7 @@ use crate::compose::{self, Config, entries, items};
 use crate::pack::docker::Image;
 use crate::pack::images::Images;
 use crate::pack::{Destination, Session};
+use crate::parts::StoredImage;
 use crate::registry::with_tag;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,8 @@ pub(super) struct Wanted {
     pub(super) services: Vec<String>,
     /// Set for an image of `pack_images`.
     pub(super) reference: Option<String>,
+    /// Set if it was not pulled, because the cluster has what its registry offers.
+    stored: Option<StoredImage>,
 }
 
 impl Wanted {
@@ -34,9 +37,13 @@ impl Wanted {
         session: &mut Session<'_>,
     ) -> Result<(), ProjectError> {
         let path = compose::image_path(flow, &self.services[0]);
-        let added =
-            self.image.save(session.on_progress).and_then(|it| Ok(images.add(&path, it, session.on_progress)?));
-        added.map_err(|error| ProjectError::Image(self.image.name.clone(), error))?;
+        if let Some(stored) = self.stored.as_ref().or_else(|| self.image.find_local_copy(session.stored_images())) {
+            images.add_stored(&path, stored);
+        } else {
+            let added =
+                self.image.save(session.on_progress).and_then(|it| Ok(images.add(&path, it, session.on_progress)?));
+            added.map_err(|error| ProjectError::Image(self.image.name.clone(), error))?;
+        }
         for service in &self.services[1..] {
             images.link(&compose::image_path(flow, service), &path);
         }
@@ -58,7 +65,10 @@ impl Project<'_> {
             let image = service["image"].as_str().map_or_else(|| format!("{}-{name}", self.name), str::to_owned);
             let image = Image { name: with_tag(&image), platform: service["platform"].as_str().map(str::to_owned) };
             let entry = wanted.entry((service["build"].to_string(), image.platform.clone()));
-            entry.or_insert(Wanted { image, services: Vec::new(), reference: None }).services.push(name.clone());
+            entry
+                .or_insert(Wanted { image, services: Vec::new(), reference: None, stored: None })
+                .services
+                .push(name.clone());
         }
         if !wanted.is_empty() {
             // Two equal builds at once fill the classic builder's cache twice, and the next build may get either image.
@@ -104,14 +114,16 @@ impl Project<'_> {
                 continue;
             }
             let failed = |error| ProjectError::Image(image.name.clone(), error);
-            let warning = image.pull(policy).map_err(failed)?;
-            let reference = Some(image.reference().map_err(failed)?);
+            let (warning, reference, stored) = match image.find_at_registry(policy, session.stored_images()) {
+                Some((reference, stored)) => (None, Some(reference), Some(stored.clone())),
+                None => (image.pull(policy).map_err(failed)?, Some(image.reference().map_err(failed)?), None),
+            };
             if let Some(same) = wanted.iter_mut().find(|other| other.image == image) {
                 same.services.push(name.clone());
-                same.reference = reference;
+                (same.reference, same.stored) = (reference, stored);
             } else {
                 warnings.extend(warning);
-                wanted.push(Wanted { image, services: vec![name.clone()], reference });
+                wanted.push(Wanted { image, services: vec![name.clone()], reference, stored });
             }
         }
         Ok(wanted)

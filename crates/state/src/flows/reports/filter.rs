@@ -178,7 +178,7 @@ impl<'a> ReportFilter<'a> {
                 note.is_of_adoption = false;
             }
             if self.nodes.level() < longshore_wire::level::SITE_DIRS {
-                reported.start_obstacle = None;
+                (reported.start_obstacle, reported.downloaded_bytes) = (None, None);
                 reported.labels = None;
             }
             reported.labels.take_if(|labels| labels.len() > MAX_REPORTED_LABELS_BYTES);

@@ -78,6 +78,7 @@ impl DeploymentDriver {
                 machine.inputs.record_download_failure(failed_at, reason);
             }
         }
+        machine.inputs.record_downloaded_bytes(archives.downloaded_bytes(machine.specs.desired_archive()), now);
     }
 
     /// Starts the jobs that the state machine requires, and cancels all others. `rendered` is the fingerprint of the
