@@ -26,7 +26,7 @@ pub(super) fn start_till_and_save_snapshot(machine: &Machine) {
     let later = machine.retry(&format!(
         "ls /var/lib/longshore/snapshots | grep 'snap$' | awk '$0 > \"{newest}\"' | sed -n '2h;3{{x;p}}' | grep ."
     ));
-    machine.retry("env RESTIC_PASSWORD=test restic init -r copy");
+    machine.retry(&restic("init"));
     machine.retry(&restic("backup"));
     machine.retry(&restic("forget"));
     machine.retry(&restic("restore"));
