@@ -107,24 +107,23 @@ pub(crate) fn unused_options(flows: &Flows, before: &Instance, after: &Instance)
     let mut unused = Vec::new();
     if let Some(rollout) = after.moving_rollout().filter(is_new) {
         let starts_new_process = flows.specs().process_differs(after, after.spec(), rollout.spec());
-        unused.push((stored.canary.is_some() && !starts_new_process, "--canary", "a change of placement"));
-        let unbound =
+        unused.push((stored.canary.is_some() && !starts_new_process, "a canary", "a change of placement skips it"));
+        let exception =
             if flows.level() >= longshore_wire::level::ADOPTION_WAVES && flows.apps.adopts_project(after, rollout.to) {
-                "the tasks that are removed, or find nothing to adopt"
+                "a new task waits for it only if it adopts a Compose project, and tasks are removed without waiting"
             } else {
-                "the tasks that are added or removed"
+                "tasks are added and removed without waiting for it"
             };
-        unused.push((after.window.is_some() && !rollout.now, "--window", unbound));
+        unused.push((after.window.is_some() && !rollout.now, "a maintenance window", exception));
     }
     if after.running_secret_rollout().is_some_and(|secrets| is_new(&&secrets.rollout)) {
-        unused.push((stored.auto_rollback == Some(true), "--auto-rollback", "secrets and labels"));
-        unused.push((stored.canary.is_some(), "--canary", "secrets and labels"));
-        unused.push((after.window.is_some(), "--window", "secrets and labels"));
+        let exception = "changes of secrets and labels do not use it";
+        unused.push((stored.auto_rollback == Some(true), "automatic rollback", exception));
+        unused.push((stored.canary.is_some(), "a canary", exception));
+        unused.push((after.window.is_some(), "a maintenance window", exception));
     }
     let unused = unused.into_iter().filter(|(is_stored, ..)| *is_stored);
-    unused
-        .map(|(_, option, change)| format!("the stored `{option}` of '{}' does not apply to {change}", after.name))
-        .collect()
+    unused.map(|(_, option, exception)| format!("'{}' has {option}, but {exception}", after.name)).collect()
 }
 
 /// Warns of the protections that the rollout which an instance has started since `before` does not give.
