@@ -72,11 +72,12 @@ pub(crate) fn noun(rollout: &Rollout) -> &'static str {
     }
 }
 
-/// Names a specification by its version, adding its number only if several specifications share that version.
+/// Names a specification by its version. If several share that version, says whether it is the latest of them.
 pub(crate) fn describe_spec(instance: &Instance, version: u32, specification: Option<u32>) -> String {
-    let is_ambiguous = instance.specifications.iter().filter(|spec| spec.version == version).count() > 1;
+    let of_version = || instance.specifications.iter().filter(|spec| spec.version == version);
     match specification {
-        Some(number) if is_ambiguous => format!("specification {number} of version {version}"),
+        Some(number) if of_version().any(|it| it.number > number) => format!("version {version} with earlier settings"),
+        Some(_) if of_version().count() > 1 => format!("version {version} with its latest settings"),
         _ => format!("version {version}"),
     }
 }
@@ -255,7 +256,7 @@ pub(crate) fn describe_next_step(instance: &Instance, rollout: &Rollout) -> Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use longshore_api::instances::FailedChanges;
+    use longshore_api::instances::{FailedChanges, Specification};
     use longshore_api::nodes::NodeState;
     use longshore_api::tasks::TaskChange;
 
@@ -279,6 +280,15 @@ mod tests {
             describe(&Instance { failed_changes, ..Instance::default() }, &rollout),
             "the upgrade to version 2 did not take effect on 1 worker: 1 of 2 tasks updated"
         );
+    }
+
+    #[test]
+    fn settings_are_mentioned_only_if_a_version_has_several_specifications() {
+        let spec = |number, version| Specification { number, version, ..Specification::default() };
+        let instance = Instance { specifications: vec![spec(4, 4), spec(5, 5), spec(6, 5)], ..Instance::default() };
+        assert_eq!(describe_spec(&instance, 4, Some(4)), "version 4");
+        assert_eq!(describe_spec(&instance, 5, Some(5)), "version 5 with earlier settings");
+        assert_eq!(describe_spec(&instance, 5, Some(6)), "version 5 with its latest settings");
     }
 
     #[test]
