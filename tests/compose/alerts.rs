@@ -198,6 +198,7 @@ fn crashing_service_makes_its_task_unhealthy_and_is_named_in_the_events() {
     assert!(matches!(&unhealthy[..], [event] if event["service"] == "web"), "{unhealthy:#?}");
     let is_crash = |it: &Value| it["kind"] == "task.ended" && it["service"] == "web" && it["exit_code"] == 2;
     assert!(!others.is_empty() && others.iter().all(is_crash), "{others:#?}");
+    assert!(others.iter().all(|it| it["text"].to_string().contains("reports that service 'web'")), "{others:#?}");
     assert_eq!(fleet.cli.get("/v1/instances/stack").unwrap()["convergence"]["reasons"][0]["reason"], "failed");
 
     if let Some(browser) = Browser::start() {

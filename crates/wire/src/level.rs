@@ -80,6 +80,8 @@ pub const KEPT_TASKS: u32 = SITE_DIRS;
 /// The feature level from which versions age from their last use, an expired `--hold` token still lets a machine wait,
 /// and a task's routine events displace no failures.
 pub const LONG_LIFE: u32 = SITE_DIRS;
+/// The feature level from which the text of `task.ended` explains a missing exit code, and a service's exit.
+pub const EXPLAINED_ENDS: u32 = SITE_DIRS;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = SITE_DIRS;
 

@@ -6,7 +6,7 @@ use crate::flows::Flows;
 use crate::flows::tasks::Task;
 use longshore_wire::deployment::{Change, Phase};
 use longshore_wire::legacy;
-use longshore_wire::level::{SINGLE_END, UNKNOWN_STOPS};
+use longshore_wire::level::{EXPLAINED_ENDS, SINGLE_END, UNKNOWN_STOPS};
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState::{self, Failed, Paused, Pending, Running, Starting, Stopping};
 use longshore_wire::task::TaskStatus;
@@ -47,7 +47,7 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
     let rollback = now.and_then(Task::change).filter(|change| is_new_failure && change.phase == Phase::RolledBack);
     let transitions = match (unchecked.as_ref().or(old), new) {
         (old, Some(new)) if rollback.is_some() => {
-            let mut transitions = failed_trial_transitions(old, task);
+            let mut transitions = failed_trial_transitions(flows.level(), old, task);
             transitions.extend(transitions_with_health(flows.level(), None, new));
             transitions
         }
@@ -67,7 +67,7 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
         }
         _ => Vec::new(),
     };
-    let mut events: Vec<_> = transitions.into_iter().map(|transition| describe(flows, task, transition)).collect();
+    let mut events: Vec<_> = transitions.into_iter().map(|it| describe(flows, task, it, false)).collect();
     if let Some(reason) = now.and_then(Task::recorded_change_failure)
         && is_new_failure
     {
@@ -81,10 +81,12 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
 }
 
 /// Creates the event for one transition.
-fn describe(flows: &Flows, task: &Task, transition: Transition) -> NewEvent {
+fn describe(flows: &Flows, task: &Task, transition: Transition, is_of_service: bool) -> NewEvent {
     let event = |kind, description: &str| task_event(flows, task, kind, description);
     let ended = |reason: &str| {
-        if flows.nodes().has_deployments() && legacy::starts_with_ended(reason) {
+        if is_of_service && flows.level() >= EXPLAINED_ENDS {
+            event("task.ended", &format!("reports that {reason}"))
+        } else if flows.nodes().has_deployments() && legacy::starts_with_ended(reason) {
             event("task.ended", reason)
         } else {
             event("task.ended", &format!("ended: {reason}"))
@@ -111,7 +113,7 @@ fn describe(flows: &Flows, task: &Task, transition: Transition) -> NewEvent {
             event("task.unhealthy", &format!("is unhealthy: {reason}")).with("reason", reason)
         }
         Transition::Healthy => event("task.healthy", "is healthy again"),
-        Transition::OfService(service, transition) => describe(flows, task, *transition).with("service", service),
+        Transition::OfService(service, inner) => describe(flows, task, *inner, true).with("service", service),
     }
 }
 
@@ -127,7 +129,7 @@ pub(super) fn task_event(flows: &Flows, task: &Task, kind: &str, description: &s
 
 /// Derives the transitions up to the failure that made the worker roll back. The task's status already describes the
 /// version that it returned to, so only its `change` has the result of the failed run.
-fn failed_trial_transitions(old: Option<&TaskStatus>, task: &Task) -> Vec<Transition> {
+fn failed_trial_transitions(level: u32, old: Option<&TaskStatus>, task: &Task) -> Vec<Transition> {
     let Some(Change { reason, exit_code, .. }) = task.change() else { return Vec::new() };
     let mut transitions = Vec::new();
     let live = old.filter(|old| is_live(old.state));
@@ -138,7 +140,7 @@ fn failed_trial_transitions(old: Option<&TaskStatus>, task: &Task) -> Vec<Transi
     if live.is_some() && !was_on_trial {
         transitions.push(Transition::Ended { reason: "it was replaced".to_owned(), exit_code: None, failed: false });
     }
-    let reason = reason.as_ref().map_or_else(|| exit_reason(*exit_code), ToString::to_string);
+    let reason = reason.as_ref().map_or_else(|| exit_reason(level, *exit_code), ToString::to_string);
     transitions.push(Transition::Ended { reason, exit_code: *exit_code, failed: true });
     transitions
 }
@@ -189,7 +191,7 @@ fn process_transitions(level: u32, old: Option<&TaskStatus>, new: &TaskStatus) -
     if new.restarts > old.map_or(0, |old| old.restarts.saturating_add(is_end_recorded(old).into())) {
         let exit_code = if has_exited(new) { None } else { new.exit_code };
         let failed = !old_is_stopping && exit_is_failure;
-        transitions.push(Transition::Ended { reason: exit_reason(exit_code), exit_code, failed });
+        transitions.push(Transition::Ended { reason: exit_reason(level, exit_code), exit_code, failed });
     }
     let old = old.filter(|old| old.restarts == new.restarts);
     let old_state = old.map_or(Pending, |old| old.state);
@@ -205,7 +207,7 @@ fn process_transitions(level: u32, old: Option<&TaskStatus>, new: &TaskStatus) -
             if old_state != Paused && !is_live(old_state) && new.exit_code.is_some() {
                 transitions.push(Transition::Started);
             }
-            let reason = new.message.as_ref().map_or_else(|| exit_reason(new.exit_code), ToString::to_string);
+            let reason = new.message.as_ref().map_or_else(|| exit_reason(level, new.exit_code), ToString::to_string);
             let failed = state == Failed || (state == Pending && !old_is_stopping && exit_is_failure);
             transitions.push(Transition::Ended { reason, exit_code: new.exit_code, failed });
         }
@@ -226,8 +228,12 @@ fn has_exited(status: &TaskStatus) -> bool {
 }
 
 /// Describes an exit code for the text of an event.
-fn exit_reason(code: Option<i32>) -> String {
-    code.map_or_else(|| "its exit code was not reported".to_owned(), |code| format!("exit code {code}"))
+fn exit_reason(level: u32, code: Option<i32>) -> String {
+    match code {
+        Some(code) => format!("exit code {code}"),
+        None if level >= EXPLAINED_ENDS => "the cause is unknown; its machine may have lost power or rebooted".into(),
+        None => "its exit code was not reported".into(),
+    }
 }
 
 #[cfg(test)]
@@ -300,6 +306,8 @@ mod tests {
         assert_eq!(format_transitions(&reports), format!("Started Ready {ended} Started"));
         assert_eq!(format_transitions(&[reports[0], reports[2]]), format_transitions(&reports));
         assert_eq!(format_at_level(SINGLE_END - 1, &reports), format!("Started Ready {ended} {ended} Started"));
+        let explained = "Failed(the cause is unknown; its machine may have lost power or rebooted)";
+        assert_eq!(format_at_level(EXPLAINED_ENDS, &reports), format!("Started Ready {explained} Started"));
     }
 
     #[test]
