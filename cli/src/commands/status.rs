@@ -5,7 +5,7 @@ use crate::common::Remote;
 use crate::error::{CliError, Exit};
 use crate::output::{self, sanitize};
 use longshore_api::Code;
-use longshore_api::status::{self, Acknowledge, Status, StatusQuery};
+use longshore_api::status::{self, Acknowledge, ProblemKind, Severity, Status, StatusQuery};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -67,7 +67,10 @@ fn print(status: &Status) -> anyhow::Result<()> {
         return output::line("\nNothing needs attention.");
     }
     let warnings = output::format_count(status.warnings, "warning");
-    output::line(&format!("problems       {} critical, {warnings}", status.critical))?;
+    let critical = status.problems.iter().filter(|problem| problem.severity == Severity::Critical);
+    let lost = critical.filter(|problem| problem.kind == ProblemKind::TaskLost).count();
+    let cause = if lost > 0 { format!(" ({lost} only because a worker is offline)") } else { String::new() };
+    output::line(&format!("problems       {} critical{cause}, {warnings}", status.critical))?;
     for problem in &status.problems {
         let age = problem.since.map(|since| format!(" ({})", output::format_age(since))).unwrap_or_default();
         output::line(&format!("\n{:<10}{}{age}", problem.severity.to_string(), sanitize(&problem.message)))?;
