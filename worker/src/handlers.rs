@@ -127,7 +127,8 @@ impl Handlers {
         ));
         let report_interval = if options.metered { info::METERED_REPORT_INTERVAL } else { info::REPORT_INTERVAL };
         background.spawn("machine report", Arc::clone(&machine).report_loop(session, report_interval));
-        let allowed_dirs = AllowedDirs { worker_name: name.clone(), allowed: options.files.clone() };
+        let is_configurable = options.settings.changes.is_some();
+        let allowed_dirs = AllowedDirs { worker_name: name.clone(), is_configurable, allowed: options.files.clone() };
         let exports = Exports::new(data_dir.exports_dir(), data_dir.budget());
         background.spawn("export cleanup", Arc::clone(&exports).sweep_loop());
         Self(Arc::new(Inner {
@@ -145,7 +146,7 @@ impl Handlers {
             settings_changes: options.settings.changes.clone(),
             files: FileHandler::new(allowed_dirs, data_dir.incoming_dir(), downloader.clone()),
             upgrade: UpgradeHandler { upgrades: options.upgrades.clone(), downloader: downloader.clone() },
-            ports: PortForwarder::new(name.clone(), options.forward.clone(), options.max_connections),
+            ports: PortForwarder::new(name.clone(), options),
             shells: ShellHandler::new(name.clone(), options, tasks.clone()),
             exec: ExecHandler {
                 worker_name: name,
@@ -318,9 +319,7 @@ impl Inner {
     /// Passes a change of settings to the code that has started the worker. It restarts the process, or replies.
     async fn configure(&self, plaintext: Option<&[u8]>) -> Result<Progress, Failure> {
         let Some(changes) = &self.settings_changes else {
-            let message =
-                "a worker of `longshore dev` cannot be configured; try this on a cluster from `longshore init`";
-            return Ok(Progress::Failed(Failure::new(Code::Forbidden, message)));
+            return Ok(Progress::Failed(Failure::new(Code::Forbidden, advice::NOT_CONFIGURABLE)));
         };
         // Discard the decode error, because it might quote a password.
         let change = plaintext.and_then(|plaintext| decode(plaintext).ok());

@@ -3,7 +3,7 @@
 //! A path is resolved one component at a time with `openat`, never following a symbolic link. Another process therefore
 //! cannot redirect the path between the check and the use.
 
-use super::advice::configure_command;
+use super::advice::{NOT_CONFIGURABLE, configure_command};
 use crate::fence::WorkerName;
 use longshore_wire::{Code, Failure};
 use rustix::fd::OwnedFd;
@@ -20,6 +20,7 @@ const DIR_OPEN_FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlag
 pub(super) struct AllowedDirs {
     /// Used in error messages.
     pub(super) worker_name: WorkerName,
+    pub(super) is_configurable: bool,
     pub(super) allowed: Vec<PathBuf>,
 }
 
@@ -104,11 +105,9 @@ impl AllowedDirs {
         let allowed = if dirs.is_empty() { "no directory".to_owned() } else { format!("only {}", dirs.join(", ")) };
         dirs.push(suggested_dir.display().to_string());
         let (name, command) = (&self.worker_name, configure_command(&self.worker_name, "worker.files", &dirs));
-        let message = format!(
-            "worker '{name}' allows {allowed} for file transfers; to allow {}, run {command}",
-            suggested_dir.display()
-        );
-        Failure::new(Code::Forbidden, message)
+        let remedy = format!("to allow {}, run {command}", suggested_dir.display());
+        let advice = if self.is_configurable { remedy.as_str() } else { NOT_CONFIGURABLE };
+        Failure::new(Code::Forbidden, format!("worker '{name}' allows {allowed} for file transfers; {advice}"))
     }
 
     /// Converts an OS error on `path` to a message for the operator.
@@ -144,7 +143,7 @@ mod tests {
         fs::create_dir(&outside).unwrap();
         fs::write(allowed.join("file"), "").unwrap();
         symlink(&outside, allowed.join("link")).unwrap();
-        let dirs = AllowedDirs { worker_name: "w1".into(), allowed: vec![allowed.clone()] };
+        let dirs = AllowedDirs { worker_name: "w1".into(), is_configurable: true, allowed: vec![allowed.clone()] };
         let to_string = |path: &Path| path.to_str().unwrap().to_owned();
         let resolve = |path: &str| dirs.resolve(path, "a.txt").map(|location| location.path);
 
@@ -175,9 +174,12 @@ mod tests {
         for name in ["", "..", "a/b"] {
             assert!(dirs.resolve("in", name).is_err(), "{name}");
         }
-        let failure = AllowedDirs { worker_name: "w1".into(), allowed: vec![] }.resolve("/srv/a", "").unwrap_err();
+        let allows_none = |is_configurable| AllowedDirs { worker_name: "w1".into(), is_configurable, allowed: vec![] };
+        let failure = allows_none(false).resolve("/srv/a", "").unwrap_err();
+        assert!(failure.message.ends_with(NOT_CONFIGURABLE), "{failure}");
+        let failure = allows_none(true).resolve("/srv/a", "").unwrap_err();
         assert!(failure.message.contains("--set worker.files=/srv`"), "{failure}");
-        let failure = AllowedDirs { worker_name: "w1".into(), allowed: vec![] }.resolve("a", "").unwrap_err();
+        let failure = allows_none(true).resolve("a", "").unwrap_err();
         assert!(failure.message.contains("to allow /srv/data, run"), "the example is named: {failure}");
     }
 }

@@ -1,7 +1,7 @@
 //! Forwards callers' streams to local TCP ports. Only ports listed in `worker.forward` are allowed, and the default is
 //! none.
 
-use super::advice::configure_command;
+use super::advice::{NOT_CONFIGURABLE, configure_command};
 use crate::descriptors::ConnectionDescriptor;
 use crate::fence::WorkerName;
 use crate::services::provider::loopback;
@@ -19,6 +19,7 @@ const MAX_LEGACY_CONNECTIONS: usize = 100;
 pub(super) struct PortForwarder {
     /// Used in error messages.
     worker_name: WorkerName,
+    is_configurable: bool,
     /// The local TCP ports to which streams may be forwarded.
     allowed: Vec<u16>,
     max_connections: usize,
@@ -27,9 +28,10 @@ pub(super) struct PortForwarder {
 }
 
 impl PortForwarder {
-    pub(super) fn new(worker_name: WorkerName, allowed: Vec<u16>, max_connections: u32) -> Self {
-        let max_connections = max_connections as usize;
-        Self { worker_name, allowed, max_connections, permits: Semaphore::new(max_connections) }
+    pub(super) fn new(worker_name: WorkerName, options: &crate::options::Options) -> Self {
+        let (allowed, max_connections) = (options.forward.clone(), options.max_connections as usize);
+        let is_configurable = options.settings.changes.is_some();
+        Self { worker_name, is_configurable, allowed, max_connections, permits: Semaphore::new(max_connections) }
     }
 
     /// Copies data between the stream and a local port until both directions are closed.
@@ -94,7 +96,8 @@ impl PortForwarder {
         }
         let ports: Vec<_> = self.allowed.iter().chain([&port]).map(ToString::to_string).collect();
         let (name, command) = (&self.worker_name, configure_command(&self.worker_name, "worker.forward", &ports));
-        let message = format!("worker '{name}' does not allow connections to port {port}; allow them with {command}");
+        let advice = if self.is_configurable { format!("allow them with {command}") } else { NOT_CONFIGURABLE.into() };
+        let message = format!("worker '{name}' does not allow connections to port {port}; {advice}");
         Err(Failure::new(Code::Forbidden, message))
     }
 }

@@ -75,7 +75,8 @@ impl Fixture {
         let incoming_dir = dir.path().join("data/arriving");
         fs::create_dir(&allowed_dir).unwrap();
         let (current_session, session) = watch::channel(Err("not connected yet".to_owned()));
-        let allowed_dirs = AllowedDirs { worker_name: "w1".into(), allowed: vec![allowed_dir.clone()] };
+        let allowed_dirs =
+            AllowedDirs { worker_name: "w1".into(), is_configurable: true, allowed: vec![allowed_dir.clone()] };
         let files = Arc::new(FileHandler::new(
             allowed_dirs,
             incoming_dir.clone(),
@@ -200,7 +201,8 @@ async fn failed_transfers_leave_no_files_behind() {
     create_private_dir(&fixture.incoming_dir).unwrap();
     fs::write(fixture.allowed_dir.join(".longshore-1"), "half").unwrap();
     symlink(fixture.allowed_dir.join(".longshore-1"), fixture.incoming_dir.join("1")).unwrap();
-    let allowed_dirs = AllowedDirs { worker_name: "w1".into(), allowed: vec![fixture.allowed_dir.clone()] };
+    let allowed_dirs =
+        AllowedDirs { worker_name: "w1".into(), is_configurable: true, allowed: vec![fixture.allowed_dir.clone()] };
     FileHandler::new(allowed_dirs, fixture.incoming_dir.clone(), fixture.files.downloader.clone());
     assert_eq!(fixture.entry_count(), 0);
 }
