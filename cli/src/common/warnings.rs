@@ -67,7 +67,7 @@ fn describe_skipped(group: &SkippedWorkers, runtime: &str) -> String {
     let reason = match group.reason {
         SkipReason::NoRuntime if runtime == "troy" => "without the runtime 'troy' (longshore-flow)".to_owned(),
         SkipReason::NoRuntime if runtime == "compose" => {
-            "without the runtime 'compose' (`longshore doctor` there names what is missing; if worker.runtimes lacks it, add it with `longshore node configure`)".to_owned()
+            "without the runtime 'compose' (`longshore doctor` there names what is missing; if worker.runtimes lacks the runtime, add it with `longshore node configure`)".to_owned()
         }
         SkipReason::NoRuntime => format!("without the runtime '{runtime}'"),
         SkipReason::MissingLabel => {

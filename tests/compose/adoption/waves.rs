@@ -24,7 +24,7 @@ fn a_shop_that_joins_waits_for_the_window_and_no_rollback_ends_it() {
     let hour = fleet.engine.shell("date -u -d '12 hours' +%-H");
     let (process, window) = (fleet.process("db"), format!("window = {{ cron = '0 {hour} * * *', length = '1h' }}"));
     assert_applied(apply(&fleet, &format!("where = 'pilot'\n{window}"), &[]), true, &[]);
-    assert_applied(apply(&fleet, &window, &[]), true, &["window"]);
+    assert_applied(apply(&fleet, &window, &[]), true, &["has a maintenance window, but a new task waits"]);
     fleet.wait_task(|task| task["hand_run"] == true && task["change"]["phase"] == "staged");
     assert_eq!(fleet.process("db"), process);
     let events = fleet.cli.text(&["events"]);
