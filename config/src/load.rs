@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 /// Subdirectories of `conf.d` for keys that older releases would reject. A release that adds keys adds its directory
 /// here.
-const RELEASE_DIRS: [&str; 5] = ["0.2", "0.3", "0.5", "0.6", "0.7"];
+const RELEASE_DIRS: [&str; 6] = ["0.2", "0.3", "0.5", "0.6", "0.7", "0.9"];
 
 /// Loads the configuration from these sources, in order: the file at `path`, `conf.d/*.toml` next to it sorted by name,
 /// `conf.d/MAJOR.MINOR/*.toml` for this and earlier releases, and the `LONGSHORE_…` variables in `environment`. A
@@ -232,4 +232,17 @@ fn apply_proxy_variables(environment: &HashMap<String, String>, config: &mut Con
         config.proxy.no_proxy = list.split(',').map(str::to_owned).collect();
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_release_that_has_added_keys_has_a_directory() {
+        let page = include_str!("../../docs/reference/compatibility.md");
+        let table = page.split_once("| key | first release |").unwrap().1.split("\n\n").next().unwrap();
+        let releases = Vec::from_iter(table.lines().filter_map(|row| row.strip_suffix(".0 |")?.rsplit(' ').next()));
+        assert!(!releases.is_empty() && releases.iter().all(|it| RELEASE_DIRS.contains(it)), "{releases:?}");
+    }
 }
