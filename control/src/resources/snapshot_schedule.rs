@@ -20,11 +20,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 const FILE_SUFFIX: &str = ".snap";
 /// The delay after a failure, unless the schedule's interval is shorter.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// How long a snapshot waits for archives that this node lacks, unless the schedule's interval is shorter.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// This node's snapshot schedule and its last result. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -127,6 +129,10 @@ impl Schedule {
         group.read_index().await.map_err(|failure| io::Error::other(failure.to_string()))?;
         super::tickets::ensure_ticket_key(group).await;
         let (state, applied) = group.state_with_position();
+        // A version exists once a majority has its archive, so this node may still be fetching it.
+        let (archives, mut arrivals) = (state.flows().apps().blobs(), blobs.subscribe_arrivals());
+        let complete = arrivals.wait_for(|_| archives.keys().all(|digest| blobs.contains(digest)));
+        drop(timeout(FETCH_TIMEOUT.min(config.interval), complete).await);
         let this = self.clone();
         let config = config.clone();
         let save_task = longshore_spawn::spawn_blocking(move || {

@@ -192,6 +192,24 @@ fn snapshots_are_saved_regularly() {
     assert!(files().len() <= 3, "expected two, plus at most one being saved when the node was killed: {:?}", files());
 }
 
+#[test]
+fn a_scheduled_snapshot_waits_for_an_archive_that_the_node_is_fetching() {
+    let mut cluster = Cluster::start(0, Reachability::All);
+    cluster.controls[2].kill();
+    let app = cluster.dir.path().join("till");
+    crate::harness::apps::write(&app, "till", "#!/bin/sh\n");
+    wait_for("a deployment", || cluster.cli(0).try_json(&["app", "deploy", path_str(&app)]));
+    let config = cluster.dir.path().join("control-3.toml");
+    let section = format!("[snapshots]\nfolder = \"{}\"\n", cluster.dir.path().join("backup").display());
+    std::fs::write(&config, std::fs::read_to_string(&config).unwrap() + &section).unwrap();
+    cluster.controls[2].start(&[]);
+    let saved = wait_for("a saved snapshot", || {
+        let saved = cluster.cli(2).get("/v1/cluster")?["saved_snapshots"].clone();
+        if saved["file"].is_string() { Ok(saved) } else { Err(saved.to_string()) }
+    });
+    assert!(saved["failure"].is_null(), "{saved}");
+}
+
 /// A follower with a corrupt log or snapshot logs the file, moves its data aside, and recovers from its peers.
 #[test]
 fn corrupt_node_rejoins_from_its_peers() {
