@@ -13,7 +13,11 @@ fn worker_that_was_off_outlives_its_only_configured_control_node() {
     cluster.workers.push(cluster.worker("shop", "worker.secret", &section));
     cluster.workers[0].start(&[]);
     let known = cluster.dir.path().join("shop/controls");
-    wait_for("the stored addresses", || fs::metadata(&known).map_err(|error| error.to_string()));
+    wait_for("the stored addresses", || {
+        let text = fs::read_to_string(&known).map_err(|error| error.to_string())?;
+        let stored: serde_json::Value = serde_json::from_str(&text).unwrap();
+        if stored["addresses"].as_array().unwrap().len() >= 3 { Ok(()) } else { Err(text) }
+    });
     cluster.workers[0].kill();
     cluster.controls[0].kill();
     cluster.workers[0].start(&[]);
