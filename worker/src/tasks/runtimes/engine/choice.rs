@@ -40,7 +40,10 @@ impl Choice {
     pub(super) fn latest_like(archives: &Path, path: &Path) -> Option<Self> {
         let key_of = |path: &Path| split(path).map(|(_, key)| key.to_owned());
         let others = list(archives, CHOICE_EXTENSION).filter(|other| key_of(other) == key_of(path));
-        Self::read(&others.max_by_key(|other| other.metadata().and_then(|file| file.modified()).ok())?)
+        let latest = others.max_by_key(|other| other.metadata().and_then(|file| file.modified()).ok())?;
+        // An app that was removed and deployed again counts its versions from 1.
+        let has_archive = split(&latest).is_some_and(|(digest, _)| archives.join(digest).exists());
+        Self::read(&latest).map(|choice| Self { version: choice.version.filter(|_| has_archive), ..choice })
     }
 }
 
