@@ -77,7 +77,7 @@ pub(super) fn add_projects(
             wanted = project.pull(selected, &sites, session, &mut warnings).map_err(failed)?;
             warnings.extend(project.unpacked_image_warnings(selected));
         }
-        wanted.extend(project.build().map_err(failed)?);
+        wanted.extend(project.build(&mut warnings).map_err(failed)?);
         projects.warnings.extend(warnings.iter().map(|warning| format!("flow '{name}': {warning}")));
         let default_timeout = project.default_stop_timeout();
         for image in wanted {

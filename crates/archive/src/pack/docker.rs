@@ -6,11 +6,17 @@ use crate::compose::{ComposeError, check, entries, items};
 use crate::image::{ImageError, OWN_ARCHITECTURE, SavedImage, architecture_of};
 use crate::parts::StoredImage;
 use crate::registry::{self, DOCKER_HUB};
+use longshore_wire::Digest;
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::process::{Command, Output, Stdio};
+
+/// What the classic builder has copied from its container into an image's configuration. Newer engines do not show it.
+const CONTAINER_KEYS: [&str; 9] =
+    ["Image", "Hostname", "Domainname", "AttachStdin", "AttachStdout", "AttachStderr", "Tty", "OpenStdin", "StdinOnce"];
 
 /// Continues "cannot pack the image 'NAME': ".
 #[derive(Debug, thiserror::Error)]
@@ -103,9 +109,8 @@ impl Image {
 
     /// Returns `NAME@DIGEST` as the registry has it now. That needs the Buildx plugin.
     fn resolve_tag(&self) -> Option<String> {
-        let output = run(&mut self.command(&["buildx", "imagetools", "inspect", "--format={{json .Manifest}}"], None));
-        let manifest = serde_json::from_slice::<Value>(&output.ok()?.stdout).ok()?;
-        Some(format!("{}@{}", self.name, manifest["digest"].as_str()?))
+        let output = run(&mut self.command(&["buildx", "imagetools", "inspect", "--raw"], None));
+        Some(format!("{}@sha256:{}", self.name, Digest(Sha256::digest(output.ok()?.stdout).into())))
     }
 
     /// Returns the stored image that equals the engine's. The containerd image store does not tell the digest of an
@@ -115,9 +120,8 @@ impl Image {
         let time = |time: &Value| time.as_str()?.parse::<jiff::Timestamp>().ok();
         let settings = |config: &Value| {
             let is_set = |value: &Value| ![json!(null), json!(""), json!(false), json!([]), json!({})].contains(value);
-            BTreeMap::from_iter(
-                entries(config).filter(|(_, value)| is_set(value)).map(|(key, it)| (key.clone(), it.clone())),
-            )
+            let set = entries(config).filter(|(key, value)| is_set(value) && !CONTAINER_KEYS.contains(&key.as_str()));
+            BTreeMap::from_iter(set.map(|(key, value)| (key.clone(), value.clone())))
         };
         stored.iter().find(|StoredImage { config, .. }| {
             image["RootFS"]["Layers"] == config["rootfs"]["diff_ids"]

@@ -4,6 +4,7 @@ use super::sites::Sites;
 use super::{Project, ProjectError, interpolate};
 use crate::app_toml::PackImages;
 use crate::compose::{self, Config, entries, items};
+use crate::pack::checkout::describe_context;
 use crate::pack::docker::Image;
 use crate::pack::images::Images;
 use crate::pack::{Destination, Session};
@@ -54,7 +55,7 @@ impl Wanted {
 impl Project<'_> {
     /// Builds the services that have `build`. Those with the same definition share an image, although Compose gives
     /// each a label of its own.
-    pub(super) fn build(&self) -> Result<Vec<Wanted>, ProjectError> {
+    pub(super) fn build(&self, warnings: &mut Vec<String>) -> Result<Vec<Wanted>, ProjectError> {
         let Some(model) = self.partial_model(|_, service| !service["build"].is_null()) else { return Ok(Vec::new()) };
         // A build by hand has this user's variables too.
         let variables = Vec::from_iter(std::env::vars_os().chain(self.literal_variables()));
@@ -70,6 +71,9 @@ impl Project<'_> {
                 .services
                 .push(name.clone());
         }
+        let contexts = entries(&config.model["services"]).filter_map(|(_, it)| it["build"]["context"].as_str());
+        let contexts = BTreeSet::from_iter(contexts.map(|context| self.root.join(&self.dir).join(context)));
+        warnings.extend(contexts.iter().filter_map(|context| describe_context(context)));
         if !wanted.is_empty() {
             // Two equal builds at once fill the classic builder's cache twice, and the next build may get either image.
             let mut command = self.command_on(&model, &variables)?;
