@@ -152,7 +152,7 @@ fn contents(
     extra_media_type: Option<&'static str>,
     schemas: &mut Schemas,
 ) -> impl Iterator<Item = (&'static str, Content)> {
-    let binary = || -> RefOr<Schema> {
+    let binary = || {
         ObjectBuilder::new()
             .schema_type(Type::String)
             .format(Some(SchemaFormat::KnownFormat(KnownFormat::Binary)))
@@ -161,7 +161,7 @@ fn contents(
     let primary = content.map(|(media, describe)| {
         (media, Content::new(Some(describe.map_or_else(binary, |describe| describe(schemas)))))
     });
-    primary.into_iter().chain(extra_media_type.map(|media| (media, Content::new(Some(binary())))))
+    primary.into_iter().chain(extra_media_type.map(|media| (media, Content::default())))
 }
 
 #[cfg(test)]
