@@ -112,7 +112,7 @@ fn a_stop_signals_every_service_in_time_and_is_finished_after_a_power_cut() {
     fleet.cli.text(&["flow", "stop", "stack"]);
     fleet.wait_task(|task| task["state"] == "stopping");
     let stop_file =
-        format!("grep -c '\"leaves\": true' {}/worker-1/tasks/{task}/task.json", fleet.single.dir.path().display());
+        format!("grep -c '\"leaves\": *true' {}/worker-1/tasks/{task}/task.json", fleet.single.dir.path().display());
     fleet.engine.wait_output(&stop_file, "1");
     fleet.worker.kill();
     drop(TaskReaper(fleet.single.dir.path().to_owned()));
