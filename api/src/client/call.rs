@@ -26,6 +26,8 @@ use tokio::time::Instant;
 
 /// The lowest rate at which buffers are expected to drain, and the cluster to replicate an upload.
 const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 32 * 1024;
+/// The lowest rate at which the cluster is expected to rebuild and replicate an archive.
+const MIN_DECODED_BYTES_PER_SECOND: u64 = 1 << 20;
 /// What the buffers of a connection may hold.
 const MAX_BUFFERED_BYTES: u64 = 4 << 20;
 const UPLOAD_CHUNK_BYTES: usize = 64 * 1024;
@@ -125,10 +127,11 @@ impl<Q, R> Call<Q, Upload, R> {
     /// Streams a body of exactly `size` bytes. The timeout counts only time without progress. After the last byte, it
     /// is extended by one second per 32 KiB.
     pub fn upload(self, reader: impl AsyncRead + Send + 'static, size: u64) -> Self {
-        self.upload_encoded(reader, size, size)
+        self.upload_encoded(reader, size, 0)
     }
 
-    /// Like [`Call::upload`], for a body that the server expands to `decoded_size` bytes, which extend the timeout.
+    /// Like [`Call::upload`], for a body that the server expands to `decoded_size` bytes. Each MiB of those
+    /// extends the timeout by another second.
     pub fn upload_encoded(mut self, reader: impl AsyncRead + Send + 'static, size: u64, decoded_size: u64) -> Self {
         self.untyped.edit(|request| {
             let busy_until = Arc::clone(&request.busy_until);
@@ -250,6 +253,10 @@ impl Request {
         Ok(())
     }
 
+    pub(super) const fn is_upload(&self) -> bool {
+        self.upload.is_some()
+    }
+
     /// Builds the HTTP request for one attempt. The first call consumes an upload, so uploads cannot be retried.
     pub(super) fn build(&mut self) -> Result<http::Request<Body>, Error> {
         let bytes = || Full::new(self.bytes.clone()).map_err(|never| match never {}).boxed_unsync();
@@ -312,8 +319,12 @@ fn upload_body(
     let mut sent = 0;
     let frames = frames.inspect_ok(move |frame| {
         sent += frame.data_ref().map_or(0, Bytes::len) as u64;
-        let pending = if sent == size { decoded_size } else { sent.min(MAX_BUFFERED_BYTES) };
-        *super::lock(&busy_until) = Some(Instant::now() + Duration::from_secs(pending / MIN_UPLOAD_BYTES_PER_SECOND));
+        let seconds = if sent == size {
+            size / MIN_UPLOAD_BYTES_PER_SECOND + decoded_size / MIN_DECODED_BYTES_PER_SECOND
+        } else {
+            sent.min(MAX_BUFFERED_BYTES) / MIN_UPLOAD_BYTES_PER_SECOND
+        };
+        *super::lock(&busy_until) = Some(Instant::now() + Duration::from_secs(seconds));
     });
     StreamBody::new(frames).boxed_unsync()
 }

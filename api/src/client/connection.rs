@@ -102,7 +102,7 @@ impl Pool {
 
 /// Sends a request once and reads the response headers. The client's timeout is measured from `start`.
 pub(super) async fn send_once(client: &Client, request: &mut Request, start: Instant) -> Result<Incoming, Error> {
-    let busy_until = request.busy_until.clone();
+    let (busy_until, is_upload) = (request.busy_until.clone(), request.is_upload());
     let mut request = request.build()?;
     let headers = request.headers_mut();
     headers.insert(USER_AGENT, HeaderValue::from_static(concat!("longshore/", env!("CARGO_PKG_VERSION"))));
@@ -141,7 +141,8 @@ pub(super) async fn send_once(client: &Client, request: &mut Request, start: Ins
         };
         break (index, response);
     };
-    if response.as_ref().is_err_and(Error::is_temporary) {
+    // Only the same node can resume an upload that was cut. If that node is down, the next connection notices.
+    if response.as_ref().is_err_and(|error| error.is_temporary() && !(is_upload && error.status().is_none())) {
         client.pool.avoid(index);
     }
     response
@@ -185,6 +186,20 @@ mod tests {
             async { client.call(crate::files::UPLOAD, []).upload(reader, 11).await.map_err(|_| start.elapsed()) };
         let waited = tokio::join!(upload, trickle).0.unwrap_err();
         assert_eq!(waited.as_secs(), 6 * client.timeout.as_secs());
+    }
+
+    #[tokio::test]
+    async fn a_cut_upload_keeps_its_node_preferred() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let first = format!("http://{}", listener.local_addr().unwrap());
+        let client = Client::with_failover([first.as_str(), "unix:///nonexistent"]).unwrap();
+        let mut connection = client.pool.open(0).await.unwrap();
+        connection.sender.ready().await.unwrap();
+        client.pool.put(connection);
+        let cut = async { BufReader::new(listener.accept().await.unwrap().0).read_line(&mut String::new()).await };
+        let upload = client.call(crate::files::UPLOAD, []).upload(&b"content"[..], 7).send();
+        assert_eq!(tokio::join!(upload, cut).0.err().map(|error| error.kind()), Some(ErrorKind::Transport));
+        assert_eq!(client.address(), first);
     }
 
     #[tokio::test]

@@ -168,7 +168,11 @@ impl Incoming {
             _ => Code::Other,
         };
         let outcome = if status.is_server_error() { self.outcome_if_lost } else { Outcome::NotDone };
-        let error = Error::protocol(format!("the API responded with HTTP {status}"));
+        let mut error = Error::protocol(format!("the API responded with HTTP {status}"));
+        if status == StatusCode::PAYLOAD_TOO_LARGE {
+            error =
+                error.with_message(format!("a proxy responded with HTTP {status}; raise its limit for request bodies"));
+        }
         Err(error.with_code(code).with_outcome(outcome).with_cause(cause))
     }
 

@@ -99,12 +99,12 @@ fn describe_data_retention(removed: &AppRemoved) -> String {
 fn pack(args: Pack) -> anyhow::Result<()> {
     let (report, out) = if let Some(name) = &args.file {
         let mut out = OutputFile::create(name.as_ref())?;
-        (pack_into(&args.dir, args.name, None, (out.file(), &|_| Vec::new()))?, out)
+        (pack_into(&args.dir, args.name, None, out.file(), &|_| Vec::new())?, out)
     } else {
         // The file is named after the app, and the app's name is known only after packing.
         let mut packed =
             tempfile::tempfile_in(".").context("cannot create a temporary file in the current directory")?;
-        let report = pack_into(&args.dir, args.name, None, (&mut packed, &|_| Vec::new()))?;
+        let report = pack_into(&args.dir, args.name, None, &mut packed, &|_| Vec::new())?;
         let mut out = OutputFile::create(format!("{}.tar", report.manifest.name).as_ref())?;
         packed
             .rewind()
@@ -205,6 +205,10 @@ pub fn deploy<'a>(client: &'a Client, args: &'a Deploy) -> LocalBoxFuture<'a, an
         }
         let earlier = if args.note.is_some() { client.call(apps::LIST, []).await? } else { Vec::new() };
         let deployed = archive.deploy(client, details).await?;
+        if archive.uploaded_bytes != deployed.size {
+            let (uploaded, size) = (format_size(archive.uploaded_bytes), format_size(deployed.size));
+            output::message(&format!("uploaded {uploaded} for an archive of {size}"));
+        }
         if earlier.iter().any(|it| (&it.app, it.version) == (&deployed.app, deployed.version)) {
             source::warn_of_unstored_note(&deployed.app);
         }

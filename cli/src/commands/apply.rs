@@ -145,8 +145,9 @@ pub fn apply<'a>(
                 ..carry_out(client, step, &apps, &versions, &plan.report).await?
             });
         }
-        wait_for_instances(remote, &apps, watched, &args.waves).await?;
+        let waited = wait_for_instances(remote, &apps, watched, &args.waves).await;
         traffic::print(client, &apps, &plan.deploy, &versions).await;
+        waited?;
         check_all_applied(&plan.report)
     })
 }

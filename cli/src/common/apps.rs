@@ -31,7 +31,8 @@ pub(crate) fn pack_into(
     dir: &Path,
     name: Option<String>,
     client: Option<&Client>,
-    (out, stored_images): (&mut File, &dyn Fn(&str) -> Vec<StoredImage>),
+    out: &mut File,
+    stored_images: &dyn Fn(&str) -> Vec<StoredImage>,
 ) -> anyhow::Result<PackReport> {
     let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
     let destination = || {

@@ -46,7 +46,9 @@ pub(crate) fn download(task: &Task) -> Option<Download> {
 
 /// Describes that progress with the bytes that have crossed the line, if they are fewer than those of the archive.
 pub(crate) fn describe_download(task: &Task, download: Download) -> String {
-    match task.downloaded_bytes.filter(|received| *received < download.bytes - download.bytes / 10) {
+    // Before the first byte, nobody knows whether the download is a difference.
+    let received = task.downloaded_bytes.filter(|received| *received < download.bytes - download.bytes / 10);
+    match if download.bytes == 0 { Some(0) } else { received } {
         Some(received) => {
             format!(
                 "{} % done, {} downloaded",

@@ -65,7 +65,7 @@ impl AppArchive {
     ) -> anyhow::Result<(Self, PackReport)> {
         let mut file = tempfile::tempfile().context("cannot create the temporary app archive")?;
         let stored_images = |app: &str| holder.map(|client| difference::stored_images(client, app)).unwrap_or_default();
-        let report = pack_into(dir, name, client, (&mut file, &stored_images))?;
+        let report = pack_into(dir, name, client, &mut file, &stored_images)?;
         file.rewind()?;
         let omitted =
             (!report.omitted_images.is_empty()).then(|| (report.manifest.clone(), report.omitted_images.clone()));
@@ -109,13 +109,13 @@ impl AppArchive {
     }
 
     async fn send(&mut self, client: &Client, query: DeployQuery) -> anyhow::Result<Deployed> {
-        let bytes = self.file.metadata()?.len();
-        if (bytes >= MIN_DIFFERENCE_BYTES || self.omitted.is_some())
+        if (self.file.metadata()?.len() >= MIN_DIFFERENCE_BYTES || self.omitted.is_some())
             && let Some(deployed) = self.send_difference(client, query.clone().into()).await?
         {
             return Ok(deployed);
         }
         self.fill_holes(client).await?;
+        let bytes = self.file.metadata()?.len();
         let progress = Progress::new(format!("deploying {}", self.source.display()), bytes);
         let content = progress_reader(self.file.try_clone()?.into(), 0, progress);
         let deployed = client.call(apps::DEPLOY, []).query(&query).upload(content, bytes).await?;

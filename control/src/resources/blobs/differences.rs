@@ -125,7 +125,12 @@ impl Blobs {
         is_dry_run: bool,
     ) -> Result<Rebuilt, Failure> {
         let path = self.difference_path(difference);
-        let mut input = File::open(&path).map_err(|error| disk_failure(&path, &error))?;
+        let mut input = File::open(&path).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => {
+                Failure::new(Code::Conflict, "an equal upload has ended meanwhile; send it again")
+            }
+            _ => disk_failure(&path, &error),
+        })?;
         let mut hash = Hashing::new(io::sink());
         let hashed =
             io::copy(&mut BufReader::with_capacity(CHUNK_BYTES, &input), &mut hash).and_then(|_| input.rewind());
