@@ -60,14 +60,13 @@ function rolloutState({ state, waiting_for_window: isWaiting }) {
 }
 
 /** @param {Rollout} rollout */
-function rolloutCounts({ kind, state, wave, tasks, ready, away, failures, specification, staged = 0, downloading = 0, excused = 0, frozen = 0, not_ready: notReady = 0 }) {
+function rolloutCounts({ state, wave, tasks, ready, away, failures, staged = 0, downloading = 0, excused = 0, frozen = 0, not_ready: notReady = 0 }) {
   // A task that goes down after the rollout has still been updated.
   const down = state === "complete" ? notReady : 0;
   /** @type {[number, string][]} */
   const counts = [[downloading, "downloading"], [staged, "prepared"], [failures, "failed"], [down, "not ready now"], [excused, "already failing"], [frozen, "frozen"], [away, "on offline workers"]];
   const parts = [
     `${formatNumber(tasks)} updated`,
-    kind !== "secrets" && specification && `specification ${specification}`,
     state !== "complete" && wave > 0 && `wave ${wave}`,
     ...counts.map(([count, text]) => count > 0 && `${formatNumber(count)}\u00a0${text}`),
   ];

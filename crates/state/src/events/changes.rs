@@ -103,7 +103,7 @@ fn instance_events(before: Option<&Instance>, now: Option<&Instance>) -> Vec<New
 /// Names the target of a specification's rollout, given the instance before the change.
 fn spec_target(before: &Instance, rollout: &Rollout) -> String {
     match rollout.spec {
-        Some(spec) if rollout.to == before.version => format!("specification {spec}"),
+        Some(_) if rollout.to == before.version => format!("version {} with other settings", rollout.to),
         _ => format!("version {}", rollout.to),
     }
 }
