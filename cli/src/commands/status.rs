@@ -66,11 +66,7 @@ fn print(status: &Status) -> anyhow::Result<()> {
     if status.problems.is_empty() {
         return output::line("\nNothing needs attention.");
     }
-    let warnings = output::format_count(status.warnings, "warning");
-    let critical = status.problems.iter().filter(|problem| problem.severity == Severity::Critical);
-    let lost = critical.filter(|problem| problem.kind == ProblemKind::TaskLost).count();
-    let cause = if lost > 0 { format!(" ({lost} only because a worker is offline)") } else { String::new() };
-    output::line(&format!("problems       {} critical{cause}, {warnings}", status.critical))?;
+    output::line(&format!("problems       {}", format_problems(status)))?;
     for problem in &status.problems {
         let age = problem.since.map(|since| format!(" ({})", output::format_age(since))).unwrap_or_default();
         output::line(&format!("\n{:<10}{}{age}", problem.severity.to_string(), sanitize(&problem.message)))?;
@@ -85,10 +81,37 @@ fn print(status: &Status) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn format_problems(status: &Status) -> String {
+    let critical = status.problems.iter().filter(|problem| problem.severity == Severity::Critical);
+    let lost = critical.filter(|problem| problem.kind == ProblemKind::TaskLost).count();
+    let cause = if lost > 0 { format!(" ({lost} only because a worker is offline)") } else { String::new() };
+    format!("{} critical{cause}, {}", status.critical, output::format_count(status.warnings, "warning"))
+}
+
 /// Formats counts by state, the most common first.
 fn format_states(counts: &BTreeMap<String, u64>) -> String {
     let mut counts = Vec::from_iter(counts);
     counts.sort_by_key(|(_, count)| Reverse(**count));
     let parts: Vec<_> = counts.iter().map(|(state, count)| format!("{count} {}", state.replace('_', " "))).collect();
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longshore_api::status::Problem;
+
+    #[test]
+    fn problems_that_follow_from_an_offline_worker_are_counted() {
+        let format = |kinds: &[ProblemKind]| {
+            let critical = |&kind| Problem { kind, severity: Severity::Critical, ..Problem::default() };
+            let problems = kinds.iter().map(critical).collect();
+            format_problems(&Status { critical: kinds.len(), problems, ..Status::default() })
+        };
+        assert_eq!(format(&[ProblemKind::WorkerOffline]), "1 critical, 0 warnings");
+        assert_eq!(
+            format(&[ProblemKind::WorkerOffline, ProblemKind::TaskLost, ProblemKind::TaskLost]),
+            "3 critical (2 only because a worker is offline), 0 warnings"
+        );
+    }
 }
