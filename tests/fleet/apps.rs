@@ -1,5 +1,6 @@
 //! Apps: archives, runtimes, tasks and their logs.
 
+mod benchmark;
 mod disk_budget;
 mod downloads;
 mod examples;

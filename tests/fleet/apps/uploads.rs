@@ -183,30 +183,6 @@ fn an_empty_submodule_and_an_lfs_pointer_are_not_packed() {
 }
 
 #[test]
-#[ignore = "a benchmark; run `just bench sharing`"]
-fn many_workers_share_one_difference() {
-    let fleet = Fleet::start(200, "");
-    let app = fleet.write_app("till", SERVICE_SCRIPT, "");
-    // The lines are padded, so that a file system that compresses has room for all the workers' copies.
-    let mut catalogue = String::from_iter((0..102_400).map(|number| format!("{number:4095}\n")));
-    let apply = |catalogue: &str| {
-        fs::write(app.join("catalogue"), catalogue).unwrap();
-        let file = "[flows.till]\napp = './till'\nrollout = { batch = '25%', min_ready = '1s', deadline = '30m' }\n";
-        fs::write(fleet.path("apply.toml"), file).unwrap();
-        let output = stderr(&fleet.cli.run(&["apply", "-f", fleet.path("apply.toml").to_str().unwrap()]));
-        assert!(output.contains("200 workers downloaded"), "{output}");
-        println!("{}", output.lines().last().unwrap());
-    };
-    apply(&catalogue);
-    catalogue.insert_str(catalogue.len() / 2, "one more line\n");
-    apply(&catalogue);
-    let metrics = String::from_utf8(call(fleet.single.socket(), "GET", "/metrics", b"").unwrap().body).unwrap();
-    let pieces = metrics.lines().find_map(|line| line.strip_prefix("longshore_delta_encoded_pieces_total "));
-    println!("the control node has encoded {} pieces for an archive of 401", pieces.unwrap());
-    assert_eq!(pieces, Some("401"));
-}
-
-#[test]
 fn an_upload_survives_an_equal_one_that_overtakes_it() {
     let mut shop = Shop::start(0);
     let (direct, app) = (Cli::new(&shop.fleet.cli.api), shop.app.clone());
