@@ -99,12 +99,12 @@ fn format_states(counts: &BTreeMap<String, u64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use longshore_api::status::Problem;
+    use longshore_api::status::StatusProblem;
 
     #[test]
     fn problems_that_follow_from_an_offline_worker_are_counted() {
         let format = |kinds: &[ProblemKind]| {
-            let critical = |&kind| Problem { kind, severity: Severity::Critical, ..Problem::default() };
+            let critical = |&kind| StatusProblem { kind, severity: Severity::Critical, ..StatusProblem::default() };
             let problems = kinds.iter().map(critical).collect();
             format_problems(&Status { critical: kinds.len(), problems, ..Status::default() })
         };
