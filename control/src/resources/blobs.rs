@@ -129,12 +129,14 @@ impl Blobs {
     fn inspect_and_commit(&self, incoming: &TempFile, app: Option<&str>) -> Result<Inspection, Failure> {
         let path = incoming.path();
         let file = fs::File::open(path).map_err(|error| disk_failure(path, &error))?;
-        let inspection = inspect(io::BufReader::with_capacity(CHUNK_BYTES, file), &self.inner.limits)
+        let inspection = inspect(io::BufReader::with_capacity(CHUNK_BYTES, &file), &self.inner.limits)
             .map_err(|error| rejection_failure(&error))?;
         if let Some(app) = app.filter(|app| *app != inspection.manifest.name) {
             return Err(Failure::new(Code::Invalid, format!("archive rejected: it is not a version of '{app}'")));
         }
         self.commit(incoming, inspection.digest)?;
+        // The inspection has just hashed this file, so the first download need not wait for that again.
+        self.record_verified(inspection.digest, &file.metadata().map_err(|error| disk_failure(path, &error))?);
         Ok(inspection)
     }
 

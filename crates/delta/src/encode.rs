@@ -16,6 +16,8 @@ const COMPRESSION_LEVEL: i32 = 9;
 const COMPRESSED_BLOCK_BYTES: u32 = 16 * 1024;
 /// A piece that is this small with a dictionary is not worth a second attempt.
 const SMALL_PIECE_BYTES: usize = 4096;
+/// Most pieces are unchanged, and searching this much of one is enough to find it in the base.
+const HEAD_BYTES: usize = 64 * 1024;
 /// The most bytes on each side of a match that are assumed to have moved along with it.
 const MAX_REACH_BYTES: usize = 128 * 1024;
 /// Extra bytes on each side of a range, for content that has shifted slightly.
@@ -26,18 +28,13 @@ const MARGIN_BYTES: usize = 512;
 /// # Errors
 /// If the base cannot be read.
 pub fn encode_piece(base: &dyn Base, index: &Index, start: usize, content: &[u8]) -> io::Result<Vec<u8>> {
+    let head = &content[..content.len().min(HEAD_BYTES)];
+    if let Some(range) = find_copy(base, &index.matches(start, head), content) {
+        return Ok(copy(range, start, content));
+    }
     let matches = index.matches(start, content);
     if let Some(range) = find_copy(base, &matches, content) {
-        let dictionary_crc = crc32fast::hash(content);
-        return Ok(Header {
-            start,
-            size: content.len(),
-            payload_size: 0,
-            dictionary_crc,
-            is_subtracted: false,
-            ranges: vec![range],
-        }
-        .to_bytes());
+        return Ok(copy(range, start, content));
     }
     let piece = compress(base, select_ranges(&matches, content.len(), index.base_size()), start, content)?;
     if piece.len() <= SMALL_PIECE_BYTES {
@@ -115,6 +112,12 @@ fn select_ranges(matches: &[Match], piece_size: usize, base_size: usize) -> Vec<
     });
     ranges.sort_unstable_by_key(|range| range.start);
     ranges
+}
+
+/// Encodes a piece that equals this range of the base.
+fn copy(range: Range<usize>, start: usize, content: &[u8]) -> Vec<u8> {
+    let (size, dictionary_crc) = (content.len(), crc32fast::hash(content));
+    Header { start, size, payload_size: 0, dictionary_crc, is_subtracted: false, ranges: vec![range] }.to_bytes()
 }
 
 /// Encodes a piece with the ranges as its dictionary.

@@ -62,9 +62,7 @@ impl Blobs {
         if io::copy(&mut BufReader::with_capacity(CHUNK_BYTES, &file), &mut hasher).is_ok()
             && hasher.finish().0 == digest
         {
-            let mut stamps = self.stamps();
-            stamps.retain(|_, (_, verified_at)| verified_at.elapsed() < VERIFY_CACHE_TTL);
-            stamps.insert(digest, (file_stamp(&metadata), Instant::now()));
+            self.record_verified(digest, &metadata);
             return Some(metadata.len());
         }
         let _guard = self.lock_dir();
@@ -74,6 +72,12 @@ impl Blobs {
             tracing::error!(%digest, ?removed, "an archive on this node's disk is corrupt; fetching it from another control node");
         }
         None
+    }
+
+    pub(super) fn record_verified(&self, digest: Digest, metadata: &Metadata) {
+        let mut stamps = self.stamps();
+        stamps.retain(|_, (_, verified_at)| verified_at.elapsed() < VERIFY_CACHE_TTL);
+        stamps.insert(digest, (file_stamp(metadata), Instant::now()));
     }
 
     /// Locks the cache of verified archives, which holds each file's metadata and when it was verified.
