@@ -87,6 +87,10 @@ fn a_site_gets_its_own_files_and_its_change_restarts_nothing_at_the_others() {
     fleet.cli.text(&["node", "label", "kiel", "site=jean"]);
     fleet.engine.wait_output("docker exec $(docker ps -q --filter label=site=jean) env | grep VAT", "VAT=0");
 
+    let mistyped = stderr(&fleet.cli.run(&["node", "label", "kiel", "site=jaen"]));
+    assert!(mistyped.contains("to undo it, run `longshore node label kiel site=jean`"), "{mistyped}");
+    assert!(!stderr(&fleet.cli.run(&["node", "label", "kiel", "site=jean"])).contains("to undo it"));
+
     // A restarted worker keeps the view that its run uses.
     fleet.worker.kill();
     fleet.worker.start(&[]);

@@ -91,7 +91,7 @@ responses! {
         /// What a drain has interrupted. Present only in the response to that request.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub interruptions: Vec<String>,
-        /// With `ended_instances`: the arguments of `longshore node label` that undo the update.
+        /// If a task ends or loses its site directory: the arguments of `longshore node label` that undo the update.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub undo_labels: Vec<String>,
         /// The instances whose data this machine lacks since it replaced another one. The response to an update has

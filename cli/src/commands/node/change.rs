@@ -125,7 +125,7 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
     for warning in &warnings {
         warn(Some(warning));
     }
-    for warning in describe_ended_tasks(&changed) {
+    for warning in describe_losses(&changed) {
         warn(Some(&warning));
     }
     remote.print(&changed, |nodes| {
@@ -153,15 +153,19 @@ async fn wait_for_labels(remote: &Remote, name: &str, labels: &BTreeMap<&str, La
     follow(&remote.api, &mut instance, rollout, since).await
 }
 
-/// Names the tasks that new labels have ended, with one command for the workers that the same labels bring back.
-fn describe_ended_tasks(changed: &[Node]) -> Vec<String> {
+/// Names what new labels have taken away, with one command for the workers that the same labels bring back.
+fn describe_losses(changed: &[Node]) -> Vec<String> {
     let mut by_effect = BTreeMap::<_, Vec<String>>::new();
-    for node in changed.iter().filter(|node| !node.ended_instances.is_empty()) {
+    for node in changed.iter().filter(|node| !node.undo_labels.is_empty()) {
         by_effect.entry((&node.ended_instances, &node.undo_labels)).or_default().push(node.name.clone());
     }
     let mut warnings = Vec::new();
     for ((instances, edits), names) in by_effect {
         let edits = Vec::from_iter(edits.iter().map(|edit| shell_word(edit))).join(" ");
+        let effect = match instances.as_slice() {
+            [] => "takes away a site directory".to_owned(),
+            _ => format!("ends {}", instances.join(", ")),
+        };
         for names in names.chunks(MAX_NAMES_PER_SELECTOR) {
             let tests = Vec::from_iter(names.iter().map(|name| format!("name=\"{name}\"")));
             let target = match names {
@@ -169,8 +173,7 @@ fn describe_ended_tasks(changed: &[Node]) -> Vec<String> {
                 _ => format!("--where {}", shell_word(&tests.join(" || "))),
             };
             warnings.push(format!(
-                "this ends {} on {}; to undo it, run `longshore node label {target} {edits}`",
-                instances.join(", "),
+                "this {effect} on {}; to undo it, run `longshore node label {target} {edits}`",
                 output::format_names(names)
             ));
         }

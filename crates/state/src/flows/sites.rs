@@ -64,6 +64,18 @@ impl Flows {
         SiteDirs { nodes: self.nodes(), apps: &self.apps }
     }
 
+    /// Whether a task has a site directory with the labels of `old`, and none with those of `new`.
+    pub fn labels_lose_site_dir(&self, old: &Node, new: &Node) -> bool {
+        let digest = |task: &Task, node: &Node| {
+            let instance = self.instances.get(&task.instance)?;
+            let pattern = self.apps.flow_of(instance, task.version)?.1.settings.site_pattern()?;
+            self.site_dirs().digests(instance, task.version)?.get(&resolve(&pattern, node).ok()?)
+        };
+        self.tasks
+            .on(old.id)
+            .any(|task| task.should_run() && digest(task, old).is_some() && digest(task, new).is_none())
+    }
+
     /// Warns of what a change does to the site directories, and of the workers that would adopt by older rules. `self` is
     /// the state after the change, in which `workers` run the version `to`.
     pub fn site_warnings(

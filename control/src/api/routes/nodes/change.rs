@@ -86,11 +86,11 @@ fn interruptions(api: &Context, workers: &[NodeId], change: &NodeUpdate) -> BTre
     interruption_warnings(&state, &Vec::from_iter(drained.flat_map(|worker| state.flows().tasks().on(*worker))))
 }
 
-/// Adds the tasks that a change has ended by its labels, given the state `before` it and the changed `node`.
+/// Adds the tasks that a change has ended by its labels, and how to undo it. `before` is the state before the change.
 fn with_ended_tasks(mut described: nodes::Node, before: &State, node: &Node, change: &NodeUpdate) -> nodes::Node {
     let Some(old) = before.nodes().node(node.id).filter(|_| !change.labels.is_empty()) else { return described };
     described.ended_instances = before.flows().tasks_ended_by_labels(old, node).map(|it| it.instance.clone()).collect();
-    if !described.ended_instances.is_empty() {
+    if !described.ended_instances.is_empty() || before.flows().labels_lose_site_dir(old, node) {
         described.undo_labels = change.labels.keys().map(|name| old.set_labels.edit_for(name)).collect();
     }
     described
