@@ -419,6 +419,37 @@ class Upgrades(unittest.TestCase):
             self.assertEqual(docker.shell("docker ps -aq"), "")
 
     @unittest.skipUnless(release(OLD) >= (0, 8, 0) and engine.IS_AVAILABLE, "needs release 0.8.0, and Docker")
+    def test_a_returning_worker_that_is_too_old_for_the_version_is_named(self):
+        with engine.private_engine() as docker, Cluster(NEW) as cluster:
+            cluster.env["DOCKER_HOST"] = docker.host
+            cluster.start([NEW])
+            worker = cluster.add("w1", OLD, settings={"worker.runtimes": ["compose"]})
+            cluster.add("w2", NEW, settings={"worker.runtimes": ["compose"]})
+            wait_new_level(cluster)
+            stack = cluster.dir / "stack"
+            (stack / "sites/w1").mkdir(parents=True)
+            (stack / "compose.yaml").write_text("services:\n  till: {image: 'box:1', init: true, command: sleep 900}\n")
+            (cluster.dir / "fleet.toml").write_text("[flows.stack]\napp = './stack'\nrollout.min_ready = '1s'\n")
+            cluster.text("apply -f fleet.toml")
+            worker.stop(signal.SIGKILL)
+            wait_for("w1 to be offline", lambda: cluster.api("GET /v1/nodes/w1")["state"] == "not_connected")
+            (stack / "app.toml").write_text("runtime = 'compose'\nflows.main.site_dir = 'sites/{{ node.name }}'\n")
+            (stack / "sites/w1/compose.site.yaml").write_text("services:\n  till: {environment: [VAT=7]}\n")
+            cluster.text("apply -f fleet.toml")
+
+            worker.start()
+            worker.wait_up()
+            wait_for("the task's reason", lambda: "upgrade this worker" in cluster.text("task list"))
+            self.assertIn("upgrade this worker", cluster.run("status").stdout)
+            again = cluster.run("apply -f fleet.toml")
+            self.assertEqual(again.returncode, 1, again.stderr)
+            self.assertIn("upgrade this worker", again.stderr)
+
+            worker.restart(NEW)
+            wait_for("the site's value", lambda: "VAT=7" in docker.shell("docker inspect $(docker ps -q)"))
+            cluster.text("flow stop stack --wait")
+
+    @unittest.skipUnless(release(OLD) >= (0, 8, 0) and engine.IS_AVAILABLE, "needs release 0.8.0, and Docker")
     def test_an_adoption_that_an_old_worker_has_begun_carries_on(self):
         with engine.private_engine() as docker, Cluster(NEW) as cluster:
             cluster.env["DOCKER_HOST"] = docker.host

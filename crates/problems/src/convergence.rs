@@ -168,7 +168,9 @@ fn change_reason(inputs: &Inputs, instance: &Instance, task: &Task, view: &TaskV
         return None;
     }
     let is_kept = inputs.state.flows().catch_ups().is_kept(instance, task) && task.change().is_some();
-    if is_kept || inputs.state.flows().verdicts().change_failure(task).is_some() {
+    let is_too_old =
+        task.last_status().is_some() && inputs.state.flows().task_views().worker_too_old_reason(task).is_some();
+    if is_kept || is_too_old || inputs.state.flows().verdicts().change_failure(task).is_some() {
         return Some(Reason::ChangeFailed);
     }
     let is_behind = task.spec() != instance.spec() || task.running_version() != instance.version;

@@ -23,8 +23,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     if !inputs.quorum {
         let message = "No quorum: this control node cannot reach a majority of the voters";
         let advice = "Start the missing control nodes, or ask another one; see `longshore cluster status`";
-        let detail =
-            "Nothing can be changed, exclusive tasks stop when their leases expire, and this list may be stale";
+        let detail = "Nothing can be changed, and this list may be stale. Tasks keep running, unless they have a lease";
         findings.push(
             Finding::fixed(Kind::NoQuorum, message, advice).critical().scope(Scope::Public).detail(detail.to_owned()),
         );
@@ -59,7 +58,7 @@ fn check_control(inputs: &Inputs, id: NodeId, title: &str) -> Vec<Finding> {
     }
     let Some(health) = inputs.health.get(&id) else { return findings };
     check_health(inputs, health, title, &mut findings);
-    let upgrade_advice = "Upgrade it with `longshore node upgrade`";
+    let upgrade_advice = "Upgrade it with `longshore node upgrade FILE`";
     if inputs.state.nodes().outdated_controls().any(|node| node.id == id) {
         let message = format!("{title} runs an older release, which holds the feature level back");
         findings.push(Finding::fixed(Kind::ControlNodeOutdated, message, upgrade_advice));
@@ -188,7 +187,7 @@ fn check_webhooks(state: &State, findings: &mut Vec<Finding>) {
         let name = &webhook.name;
         let fault = if progress.stopped_ms.is_some() { "has stopped" } else { "is failing" };
         let message = format!("The webhook {name} {fault}, so its alerts are not sent");
-        let advice = format!("Fix the receiver, then run `longshore webhook test {name}`");
+        let advice = format!("Remove the cause, then run `longshore webhook test {name}`");
         let finding = Finding::fixed(Kind::WebhookFailing, message, advice).about(Subject::Webhook, name);
         findings.push(finding.detail(progress.error.clone()).since(since_ms));
     }

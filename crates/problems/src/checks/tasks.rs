@@ -156,9 +156,10 @@ fn check_change(state: &State, task: &Task, view: &TaskView) -> Option<Finding> 
         };
         return Some(Finding::for_task(Kind::ChangeFailed, task, &predicate, advice()).critical().detail(reason));
     }
-    let error = task.start_error.as_ref()?;
+    let too_old = state.flows().task_views().worker_too_old_reason(task);
+    let error = too_old.or_else(|| task.start_error.as_ref().map(ToString::to_string))?;
     let finding = Finding::for_task(Kind::RolloutStalled, task, "cannot receive the last change", advice());
-    matches!(view.state, TaskState::Running | TaskState::Scheduled).then(|| finding.detail(error.to_string()))
+    matches!(view.state, TaskState::Running | TaskState::Scheduled).then(|| finding.detail(error))
 }
 
 fn check_duplicate(task: &Task) -> Option<Finding> {

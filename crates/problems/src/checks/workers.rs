@@ -92,7 +92,7 @@ fn check_rejected(inputs: &Inputs, findings: &mut Vec<Finding>) {
 /// A worker that was offline during an upgrade lacks the protections of the new release.
 fn check_release(node: &Node, oldest_control: Option<[u32; 3]>) -> Option<Finding> {
     let texts = ["runs an older release than the control nodes", "run an older release than the control nodes"];
-    let advice = "Upgrade it with `longshore node upgrade`";
+    let advice = "Upgrade it with `longshore node upgrade FILE`";
     let is_older = release_numbers(node)? < oldest_control?;
     is_older.then(|| warning(Kind::WorkerOutdated, node.id, texts, advice).detail(format!("It has {}", node.version())))
 }

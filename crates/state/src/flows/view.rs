@@ -169,7 +169,7 @@ impl TaskViews<'_> {
         }
         let secrets = self.resolver.secret_error(task).or_else(|| self.resolver.withheld_secret_reason(task));
         let secrets = task.lost_secret_reason().or(secrets);
-        let held_back = self.held_back_reason(task);
+        let held_back = self.worker_too_old_reason(task).or_else(|| self.held_back_reason(task));
         let is_staged = matches!(task.phase(), Some(Phase::Staged | Phase::Due));
         let change = change_reason(task).filter(|_| held_back.is_none() || !is_staged);
         let notes = [held_back, change, secrets.or_else(|| secrets_change_reason(task))];
@@ -194,6 +194,8 @@ impl TaskViews<'_> {
             .is_some_and(|last| last.holds_values_back() && instance.running_secret_rollout().is_none());
         if self.catch_ups.is_frozen_behind(instance, task, node) {
             Some(format!("frozen at version {}", task.running_version()))
+        } else if self.catch_ups.is_kept(instance, task) && task.is_staged() {
+            Some("keeps what it ran before the restore, until its instance is changed".to_owned())
         } else if is_halted && self.catch_ups.has_missed(instance, task) {
             Some(format!("does not catch up with version {}, which has failed on too many workers", instance.version))
         } else if has_failed_values && self.resolver.awaits_secrets(task) {
