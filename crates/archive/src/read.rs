@@ -46,7 +46,7 @@ pub struct Inspection {
 /// # Errors
 /// Returns the first validation or I/O error.
 pub fn inspect(archive: impl Read, limits: &Limits) -> Result<Inspection, ArchiveError> {
-    read(archive, limits, |_| Ok(io::sink()))
+    read(archive, limits, |_| Ok(Some(io::sink())))
 }
 
 /// Reads only the manifest of an archive.
@@ -60,11 +60,11 @@ pub fn peek(archive: impl Read, limits: &Limits) -> Result<Manifest, ArchiveErro
 }
 
 /// Reads and validates a whole archive. The content of each regular file is copied to the writer that `create` returns
-/// for it. Paths are validated before `create` is called.
+/// for it. Without a writer, only the archive's digest covers that content. Paths are validated before `create` is called.
 pub(crate) fn read<W: Write>(
     mut archive: impl Read,
     limits: &Limits,
-    create: impl FnMut(&FileEntry) -> Result<W, ArchiveError>,
+    create: impl FnMut(&FileEntry) -> Result<Option<W>, ArchiveError>,
 ) -> Result<Inspection, ArchiveError> {
     let head = sniff(&mut archive)?;
     let mut archive = Archive::new(CheckedReader::new(head.as_slice().chain(archive), limits.max_bytes));
@@ -82,16 +82,16 @@ pub(crate) fn read<W: Write>(
 fn read_entries<W: Write>(
     archive: &mut Archive<impl Read>,
     limits: &Limits,
-    mut create: impl FnMut(&FileEntry) -> Result<W, ArchiveError>,
+    mut create: impl FnMut(&FileEntry) -> Result<Option<W>, ArchiveError>,
 ) -> Result<(Manifest, BTreeMap<String, LabelUse>), ArchiveError> {
     // In raw mode the `tar` crate does not interpret pax and GNU extension headers. They may claim any size, and tar
     // implementations disagree about their meaning.
     let mut entries = archive.entries().map_err(corrupt)?.raw(true);
     let first = entries.next().ok_or(ArchiveError::ManifestMissing)?.map_err(corrupt)?;
     let (manifest, json) = read_manifest(first, limits)?;
-    create(&manifest::entry(MANIFEST_NAME, &json))?
-        .write_all(&json)
-        .map_err(|source| ArchiveError::io(MANIFEST_NAME, source))?;
+    if let Some(mut out) = create(&manifest::entry(MANIFEST_NAME, &json))? {
+        out.write_all(&json).map_err(|source| ArchiveError::io(MANIFEST_NAME, source))?;
+    }
     drop(json);
 
     let mut missing: HashMap<&str, &FileEntry> = manifest.files.iter().map(|file| (file.path.as_str(), file)).collect();
@@ -127,7 +127,9 @@ fn read_entries<W: Write>(
             return Err(ArchiveError::ModeMismatch(path));
         }
         let source = labels.read(file, &mut entry).map_err(corrupt)?;
-        copy(source.as_slice().chain(entry), file, create(file)?)?;
+        if let Some(out) = create(file)? {
+            copy(source.as_slice().chain(entry), file, out)?;
+        }
     }
     let labels = labels.by_flow;
     // Report the first missing file in manifest order, so that the error is deterministic.

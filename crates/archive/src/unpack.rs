@@ -13,7 +13,7 @@ use longshore_wire::Digest;
 use longshore_wire::app::{FileEntry, Manifest};
 use std::collections::HashSet;
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -132,9 +132,7 @@ impl StagingDir {
         limits: &Limits,
         mut should_extract: impl FnMut(&FileEntry) -> bool,
     ) -> Result<Manifest, ArchiveError> {
-        let create = |file: &FileEntry| -> Result<Box<dyn Write>, ArchiveError> {
-            if should_extract(file) { self.create_file(file) } else { Ok(Box::new(io::sink())) }
-        };
+        let create = |file: &FileEntry| if should_extract(file) { self.create_file(file) } else { Ok(None) };
         let inspection = read(archive, limits, create)?;
         if inspection.digest != expected {
             return Err(ArchiveError::DigestMismatch { expected, actual: inspection.digest });
@@ -162,23 +160,24 @@ impl StagingDir {
         Ok(path)
     }
 
-    fn create_file(&self, file: &FileEntry) -> Result<Box<dyn Write>, ArchiveError> {
+    /// Returns `None` if the file needs no content.
+    fn create_file(&self, file: &FileEntry) -> Result<Option<File>, ArchiveError> {
         if is_empty_marker(file) {
             self.create_parents(file)?;
-            return Ok(Box::new(io::sink()));
+            return Ok(None);
         }
         if file.size >= share::MIN_SHARED_BYTES {
             self.create_parents(file)?;
             if share::link(&self.0, file) {
-                return Ok(Box::new(io::sink()));
+                return Ok(None);
             }
         }
         let path = self.0.join(&file.path);
-        let create = || -> io::Result<Box<dyn Write>> {
+        let create = || -> io::Result<File> {
             // `create_new` neither overwrites a file nor follows a link.
             let created = File::create_new(&path)?;
             created.set_permissions(Permissions::from_mode(mode_of(file)))?;
-            Ok(Box::new(created))
+            Ok(created)
         };
         // Most files are not the first in their directory.
         let created = match create() {
@@ -188,7 +187,7 @@ impl StagingDir {
             }
             created => created,
         };
-        created.map_err(|source| ArchiveError::io(path.display(), source))
+        created.map(Some).map_err(|source| ArchiveError::io(path.display(), source))
     }
 }
 

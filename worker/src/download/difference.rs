@@ -4,7 +4,7 @@
 
 use super::{
     BUFFER_BYTES, DownloadSource, Downloader, MAX_ATTEMPTS_WITHOUT_PROGRESS, RETRY_DELAY, STALL_TIMEOUT, copy_to_file,
-    disk_failure, file_digest, file_len, is_retryable, read_failure, run_blocking, stall_failure,
+    file_digest, file_len, is_retryable, read_failure, stall_failure,
 };
 use bytes::Bytes;
 use longshore_delta::{Base, DecodeError, decode};
@@ -53,8 +53,8 @@ enum Outcome {
 }
 
 impl Downloader {
-    /// Appends the missing bytes to `file` from a difference, and verifies the digest. Returns whether the file is
-    /// complete. If not, the caller downloads the rest whole.
+    /// Appends the missing bytes to `file` from a difference, and returns whether the file is complete. If not, the
+    /// caller downloads the rest whole. The caller verifies the content.
     ///
     /// # Errors
     /// [`Code::NoSpace`], or a disk error.
@@ -72,13 +72,7 @@ impl Downloader {
             tracing::info!(digest = %source.digest(), %failure, "no difference is available; downloading the rest whole");
             return Ok(false);
         }
-        let handle = file.try_clone().map_err(disk_failure)?;
-        let is_intact = run_blocking(move || file_digest(&handle).map_err(disk_failure)).await? == source.digest();
-        if !is_intact {
-            tracing::warn!(digest = %source.digest(), "a difference gave the wrong digest; downloading the whole");
-            file.set_len(0).map_err(disk_failure)?;
-        }
-        Ok(is_intact)
+        Ok(true)
     }
 
     async fn download_difference(

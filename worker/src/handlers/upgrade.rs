@@ -45,9 +45,7 @@ impl UpgradeHandler {
     async fn download(&self, content: FileContent, size: u64, file: &File) -> Result<(), Failure> {
         let paths = if size < MIN_DIFFERENCE_BYTES { Vec::new() } else { self.upgrades.current_binaries() };
         let bases = run_blocking(move || Ok(paths.into_iter().filter_map(LocalBase::file).collect())).await?;
-        if self.downloader.try_difference(DownloadSource::File(content, size), bases, file).await? {
-            return Ok(());
-        }
+        self.downloader.try_difference(DownloadSource::File(content, size), bases, file).await?;
         self.downloader.download_and_verify(content, size, file).await
     }
 

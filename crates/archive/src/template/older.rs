@@ -10,7 +10,7 @@ use crate::{ArchiveError, Limits, link, manifest};
 use longshore_wire::app::{Flow, MANIFEST_NAME};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, Write};
+use std::io::{Read, Seek};
 use std::path::Path;
 
 type Arguments = BTreeMap<String, serde_json::Value>;
@@ -81,13 +81,13 @@ pub fn outdated_archive_warnings(
     let paths: BTreeSet<&String> = flows.iter().flat_map(|(.., files)| files.values()).collect();
     if !paths.is_empty() {
         archive.rewind().map_err(|error| ArchiveError::io("the archive", error))?;
-        crate::read::read(archive, &limits, |file| -> Result<Box<dyn Write>, _> {
+        crate::read::read(archive, &limits, |file| {
             if !paths.contains(&file.path) || file.size > MAX_SOURCE_BYTES {
-                return Ok(Box::new(io::sink()));
+                return Ok(None);
             }
             let path = scratch_dir.join(&file.path);
             let created = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| File::create(&path));
-            Ok(Box::new(created.map_err(|error| ArchiveError::io(path.display(), error))?))
+            created.map(Some).map_err(|error| ArchiveError::io(path.display(), error))
         })?;
     }
     let warnings = flows.iter().flat_map(|(name, flow @ Flow { settings, args, .. }, files)| {

@@ -124,9 +124,28 @@ impl Archives {
             // The download may fit now that the corrupt copy is gone.
             is_rebuilt = self.downloader.try_difference(source, self.bases(digest), &file).await;
         }
+        // An open file would keep its room on the disk after it is discarded.
+        drop(file);
         if !is_rebuilt? {
-            self.downloader.download_remaining(source, &file).await?;
+            return self.download_rest(digest, size, partial).await;
         }
+        match self.install(digest, partial).await {
+            Err(failure) if failure.code == Code::Corrupt => {
+                tracing::warn!(%digest, %failure, "a difference gave a wrong archive; downloading the whole");
+                self.download_rest(digest, size, self.downloader.spool.claim(digest).await).await
+            }
+            installed => installed,
+        }
+    }
+
+    async fn download_rest(
+        self: &Arc<Self>,
+        digest: Digest,
+        size: Option<u64>,
+        partial: PartialDownload,
+    ) -> Result<(), Failure> {
+        let Some(file) = self.open_download(digest, &partial)? else { return Ok(()) };
+        self.downloader.download_remaining(DownloadSource::Archive(digest, size), &file).await?;
         self.install(digest, partial).await
     }
 
