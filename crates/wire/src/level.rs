@@ -82,6 +82,8 @@ pub const KEPT_TASKS: u32 = SITE_DIRS;
 pub const LONG_LIFE: u32 = SITE_DIRS;
 /// The feature level from which the text of `task.ended` explains a missing exit code, and a service's exit.
 pub const EXPLAINED_ENDS: u32 = SITE_DIRS;
+/// The feature level from which the text of a rollout's events names a version instead of a specification's number.
+pub const NAMED_TARGETS: u32 = SITE_DIRS;
 /// The highest level that this build supports.
 pub const CURRENT: u32 = SITE_DIRS;
 

@@ -10,6 +10,7 @@ use crate::flows::rollout::{Rollout, RolloutState};
 use crate::flows::secrets::SecretRolloutKind;
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
+use longshore_wire::level::NAMED_TARGETS;
 use longshore_wire::task::NodeState;
 
 /// Returns the events that describe all differences between two versions of the replicated state.
@@ -24,7 +25,7 @@ pub(crate) fn between(before: &Flows, now: &Flows, changed_tasks: &[Changed<'_, 
     events.extend(replacements::between(&before.auth, &now.auth));
     events.extend(
         changed_values(&before.instances.by_name, &now.instances.by_name)
-            .flat_map(|(old, new)| instance_events(old, new)),
+            .flat_map(|(old, new)| instance_events(old, new, before.level())),
     );
     for &(old, new) in changed_tasks {
         events.extend(tasks::events(before, old, new));
@@ -75,7 +76,7 @@ fn reported_state(node: &Node) -> NodeState {
 }
 
 /// Returns the rollout events for a change of one instance.
-fn instance_events(before: Option<&Instance>, now: Option<&Instance>) -> Vec<NewEvent> {
+fn instance_events(before: Option<&Instance>, now: Option<&Instance>, level: u32) -> Vec<NewEvent> {
     let Some((before, now)) = before.zip(now) else { return Vec::new() };
     let mut events = Vec::new();
     if let Some(rollout) = &now.rollout {
@@ -83,9 +84,9 @@ fn instance_events(before: Option<&Instance>, now: Option<&Instance>) -> Vec<New
         if let Some(failed) = &rollout.undoes
             && before.rollout.as_ref().is_none_or(|old| old.revision != rollout.revision)
         {
-            events.extend(rollout_events(before, failed, &spec_target(before, failed)));
+            events.extend(rollout_events(before, failed, &spec_target(before, failed, level)));
         }
-        events.extend(rollout_events(before, rollout, &spec_target(before, rollout)));
+        events.extend(rollout_events(before, rollout, &spec_target(before, rollout, level)));
     }
     if let Some(current) = &now.secret_rollout {
         let age = if current.kind == SecretRolloutKind::Rollback { "previous" } else { "new" };
@@ -101,8 +102,9 @@ fn instance_events(before: Option<&Instance>, now: Option<&Instance>) -> Vec<New
 }
 
 /// Names the target of a specification's rollout, given the instance before the change.
-fn spec_target(before: &Instance, rollout: &Rollout) -> String {
+fn spec_target(before: &Instance, rollout: &Rollout, level: u32) -> String {
     match rollout.spec {
+        Some(spec) if rollout.to == before.version && level < NAMED_TARGETS => format!("specification {spec}"),
         Some(_) if rollout.to == before.version => format!("version {} with other settings", rollout.to),
         _ => format!("version {}", rollout.to),
     }
