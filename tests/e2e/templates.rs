@@ -87,7 +87,11 @@ files."conf.d/site" = "site.j2"
     worker.start(&[]);
     cli.text(&["node", "label", "w1", "site-"]);
     wait_task(&cli, "probe", "running", "cannot restart with the new values: site.j2:2");
-    assert!(String::from_utf8_lossy(&cli.run(&["status"]).stdout).contains("site.j2:2"));
+    // It is a problem only once the label's rollout has ended.
+    wait_for("the problem", || {
+        let status = String::from_utf8_lossy(&cli.run(&["status"]).stdout).into_owned();
+        if status.contains("site.j2:2") { Ok(()) } else { Err(status) }
+    });
     cli.text(&["node", "label", "w1", "site=bonn"]);
     wait_starts(&["ulm", "bonn"]);
     wait_task(&cli, "probe", "running", "");
