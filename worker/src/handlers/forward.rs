@@ -82,7 +82,7 @@ impl PortForwarder {
             return Err(busy(open, "upgrade the control nodes"));
         }
         let Ok(permit) = self.permits.try_acquire() else {
-            return Err(busy(self.max_connections, "raise worker.max_connections with `longshore node configure`"));
+            return Err(busy(self.max_connections, "raise its worker.max_connections"));
         };
         let Some(descriptor) = ConnectionDescriptor::reserve() else {
             return Err(busy(open, "raise its limit of open files (LimitNOFILE= in the systemd unit, or ulimit -Hn)"));

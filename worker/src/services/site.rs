@@ -144,9 +144,7 @@ impl Site {
     /// Returns the peer of a directory entry, or the reason why trying it is pointless now.
     fn usable_peer(&self, entry: &SitePeer) -> Result<Arc<Peer>, String> {
         if entry.addresses.is_empty() {
-            return Err(
-                "it does not listen for its site; set worker.site_listen with `longshore node configure`".to_owned()
-            );
+            return Err("it does not listen for its site, because worker.site_listen is not set".to_owned());
         }
         let peer = self.peer(entry.node).ok_or("the cluster has not issued a secret for the two workers yet")?;
         peer.check_reachable()?;

@@ -168,7 +168,7 @@ impl Call {
             Failure::new(Code::Busy, message)
         };
         let permit = Arc::clone(permits).try_acquire_owned();
-        let permit = permit.map_err(|_| busy("raise worker.max_connections with `longshore node configure`"))?;
+        let permit = permit.map_err(|_| busy("raise its worker.max_connections"))?;
         let descriptor = ConnectionDescriptor::reserve()
             .ok_or_else(|| busy("raise its limit of open files (LimitNOFILE= in the systemd unit, or ulimit -Hn)"))?;
         Ok((permit, descriptor))
