@@ -34,6 +34,8 @@ fn a_newer_version_keeps_running_until_the_file_is_applied_again() {
 
     let summaries = ["till", "db"].map(|name| format!("{name}: 2 tasks changed since the restored snapshot"));
     fleet.wait_status(&[&summaries[0], &summaries[1], "it runs version 2, and the snapshot has version 1"]);
+    let task = wait_task(&fleet.cli, "till", "w1", |task| task["reason"].is_string());
+    assert_mentions(task["reason"].as_str().unwrap(), &["keeps what it ran before the restore"]);
     assert_mentions(&fleet.run("flow update till --where site", 4), &["--app-version"]);
     fleet.apply(file, "", 0);
     wait_no_problem_of_the_restore(&fleet);
