@@ -98,8 +98,8 @@ impl DiagnosticsCollector {
             unencrypted: (self.unencrypted_peers)(),
             ..Diagnostics::default()
         };
-        self.proxies.add_machine_faults(&mut report);
         let state = self.group.state();
+        self.proxies.add_machine_faults(&state, &mut report);
         self.proxies.add_unmanaged_tasks(&state, &mut report);
         report.unencrypted.retain(|node| self.proxies.attached(*node).is_none());
         report.unencrypted.truncate(MAX_WORKERS);

@@ -162,10 +162,13 @@ impl Proxies {
         self.read().values().filter_map(|connection| connection.summary()).collect()
     }
 
-    /// Adds this node's workers that are short of disk space or have a wrong clock to `report`.
-    pub(crate) fn add_machine_faults(&self, report: &mut Diagnostics) {
-        for connection in self.read().values() {
-            connection.add_machine_faults(report);
+    /// Adds the machine faults of the workers that the state shows as connected. That includes those whose session has
+    /// just closed, which no other problem names until their grace period ends.
+    pub(crate) fn add_machine_faults(&self, state: &longshore_state::State, report: &mut Diagnostics) {
+        for (worker, connection) in self.read().iter() {
+            if state.nodes().node(*worker).is_some_and(|node| node.via.is_some()) {
+                connection.add_machine_faults(report);
+            }
         }
     }
 

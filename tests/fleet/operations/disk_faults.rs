@@ -39,7 +39,7 @@ fn disks_without_inodes_and_read_only_disks_are_problems() {
 }
 
 #[test]
-fn full_disk_to_which_data_is_linked_is_a_problem() {
+fn full_disk_to_which_data_is_linked_is_a_problem_until_the_worker_counts_as_offline() {
     let single = SingleNode::start();
     let dir = single.dir.path();
     let Some(_disk) = or_skip(SmallDisk::mount(&dir.join("second"), "1m")) else { return };
@@ -50,8 +50,19 @@ fn full_disk_to_which_data_is_linked_is_a_problem() {
     fs::create_dir_all(&data).unwrap();
     std::os::unix::fs::symlink(dir.join("second"), data.join("db")).unwrap();
     assert!(fs::write(data.join("db/table"), vec![0; 2 << 20]).is_err());
+    let [full, offline] = ["w1 is out of disk space", "w1 is not connected"];
+    let status = || String::from_utf8(single.cli().run(&["status"]).stdout).unwrap();
     wait_for("the full disk", || {
-        let status = String::from_utf8(single.cli().run(&["status"]).stdout).unwrap();
-        if status.contains("w1 is out of disk space") { Ok(()) } else { Err(status) }
+        let status = status();
+        if status.contains(full) { Ok(()) } else { Err(status) }
+    });
+
+    worker.kill();
+    wait_for("the worker to be offline", || {
+        // After a write, `status` cannot reuse its last scan.
+        single.cli().text(&["kv", "put", "probe", "1"]);
+        let status = status();
+        assert!(status.contains(full) || status.contains(offline), "{status}");
+        if status.contains(offline) && !status.contains(full) { Ok(()) } else { Err(status) }
     });
 }

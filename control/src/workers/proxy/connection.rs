@@ -284,16 +284,14 @@ impl WorkerConnection {
         self.state().free_space
     }
 
-    /// Adds the faults of the disk, configuration, certificate checks and clock to `report`, if the worker is connected.
+    /// Adds the last reported faults of the disk, configuration, certificate checks and clock to `report`.
     pub(super) fn add_machine_faults(&self, report: &mut Diagnostics) {
         let state = self.state();
-        if state.attached.is_some() {
-            report.disks.extend(state.disk_level.map(|level| (self.worker, level, state.free_space.unwrap_or(0))));
-            report.disk_faults.extend(state.disk_fault.map(|fault| (self.worker, fault)));
-            report.config_errors.extend(state.config_error.clone().map(|error| (self.worker, error)));
-            report.certificate_errors.extend(state.certificate_error.clone().map(|error| (self.worker, error)));
-            report.clocks.extend(state.clock_skew_ms.map(|skew_ms| (self.worker, skew_ms)));
-        }
+        report.disks.extend(state.disk_level.map(|level| (self.worker, level, state.free_space.unwrap_or(0))));
+        report.disk_faults.extend(state.disk_fault.map(|fault| (self.worker, fault)));
+        report.config_errors.extend(state.config_error.clone().map(|error| (self.worker, error)));
+        report.certificate_errors.extend(state.certificate_error.clone().map(|error| (self.worker, error)));
+        report.clocks.extend(state.clock_skew_ms.map(|skew_ms| (self.worker, skew_ms)));
     }
 
     /// Adds the reported tasks that keep running without a record.
