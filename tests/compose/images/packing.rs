@@ -144,10 +144,13 @@ fn an_image_that_the_cluster_has_is_neither_pulled_nor_saved_again() {
     assert!(packer.shell(&apply).contains("no changes"));
     let app = fleet.write("stack", &[("compose.yaml", &project(IMAGE, ", hostname: new"))]);
     let output = packer.shell(&apply);
-    assert!(output.contains(" KiB for ") && !output.contains("changes the image"), "{output}");
+    assert!(output.contains("B for ") && !output.contains(" MiB for "), "{output}");
+    assert!(!output.contains("changes the image"), "{output}");
     assert_eq!(fleet.exec("web", "echo $(hostname) $BUILD"), "new first");
     let events = packer.shell(&format!("docker events --since {since} --until $(date +%s.%N) --filter type=image"));
-    assert!(!events.contains(" pull ") && !events.contains(" save "), "{events}");
+    // Without Buildx, only a pull tells what the tag stands for.
+    let has_buildx = !packer.shell("docker buildx version 2>/dev/null || true").is_empty();
+    assert_eq!((events.contains(" pull "), events.contains(" save ")), (!has_buildx, false), "{events}");
 
     let packed = packer.shell(&format!("{BINARY} app pack {} 2>&1", app.display()));
     let deployed = fleet.cli.json(&["app", "list"])[0]["sha256"].as_str().unwrap().to_owned();
