@@ -88,6 +88,8 @@ impl TaskMachine {
         if staged.spec.is_same_workload(&self.specs.active) {
             if self.inputs.has_archive(&staged.spec) {
                 self.specs.activate_equivalent();
+                // An operator may have chosen this version for the data on which the other one could not start.
+                self.process.history.data_conflict = None;
             }
         } else if may_switch && let Some(prepared_at) = staged.preparation.prepared_at() {
             let has_images = staged.spec.runtime == COMPOSE_RUNTIME || staged.spec.settings.image.is_some();
