@@ -29,9 +29,12 @@ impl Halt {
 }
 
 impl SecretRollout {
-    /// Whether it has failed, or has too many failures for the other tasks to catch up.
-    pub(crate) fn holds_values_back(&self) -> bool {
-        self.rollout.state == RolloutState::Failed || self.rollout.failures > self.rollout.options.max_failures
+    /// Whether it has failed, or has too many failures for the other tasks to catch up. Those of ended tasks may be from
+    /// a rollout that it has replaced.
+    pub fn holds_values_back(&self) -> bool {
+        let ended = if self.kind == SecretRolloutKind::Rollback { 0 } else { self.ended_failures().count() };
+        self.rollout.state == RolloutState::Failed
+            || self.rollout.failures.max(ended) > self.rollout.options.max_failures
     }
 
     pub(crate) fn is_unproven(&self) -> bool {
@@ -57,10 +60,9 @@ impl SecretRollout {
 impl Verdicts<'_> {
     /// Whether a wave has given a working task new values, with which it has neither worked nor failed yet.
     pub(crate) fn is_trying_values(self, task: &Task) -> bool {
-        let is_changing = || task.deployment_status().is_some_and(|reported| reported.secrets_change.is_some());
         matches!(task.turns.secrets, Some(Turn { baseline: Baseline::Working, result: None, .. }))
             && task.should_run()
-            && (task.has_secrets_in_transit() || is_changing() || self.of(task) == Verdict::Pending)
+            && (task.is_changing_secrets() || self.of(task) == Verdict::Pending)
             && !self.fails_with_values(task)
     }
 
@@ -72,7 +74,7 @@ impl Verdicts<'_> {
         let change = task.deployment_status().and_then(|reported| reported.secrets_change.as_ref());
         let is_unprepared = change.is_some_and(|change| change.phase == Phase::PrepareFailed);
         let is_down = match result {
-            Some(TurnResult::Failed) => !self.works(task),
+            Some(TurnResult::Failed) => !self.works(task) || task.is_changing_secrets(),
             None => self.of(task).is_failing(),
             Some(_) => return false,
         };
@@ -155,6 +157,9 @@ impl Flows {
         });
         if !has_failed {
             ended.secrets = self.resolver().secret_versions(task);
+        } else if task.turns.secrets.is_some_and(|turn| turn.result.is_none()) {
+            // Its own values are unproven, but those that it has not been given may be the ones that have failed.
+            ended.secrets.clone_from(&task.secrets.previous);
         }
         let was_broken = |turn: Turn| turn.baseline == Baseline::Working && turn.result.is_some();
         if has_failed && last.kind.adds() && task.turns.secrets.is_some_and(was_broken) {

@@ -7,14 +7,14 @@ use crate::flows::Flows;
 use crate::flows::deployments::SecretUpdate;
 use crate::flows::legacy::WaveResult;
 use crate::flows::record::Instance;
-use crate::flows::rollout::{Rollout, RolloutState};
+use crate::flows::rollout::{Rollout, RolloutState, Turn};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::secrets::SecretName;
 use imbl::OrdMap;
 use longshore_wire::deployment::NO_SECRET_VALUE;
-use longshore_wire::level::KEPT_TASKS;
+use longshore_wire::level::{KEPT_TASKS, VALUE_WAVES};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use serde::{Deserialize, Serialize};
@@ -170,8 +170,12 @@ impl Instance {
 impl Task {
     /// Whether the task waits for its wave of a secret rollout, or its process does not have that wave's values yet.
     pub fn has_pending_secrets(&self) -> bool {
-        let is_changing = self.deployment_status().is_some_and(|reported| reported.secrets_change.is_some());
-        !self.is_done() && (self.secrets.has_previous() || self.has_secrets_in_transit() || is_changing)
+        !self.is_done() && (self.secrets.has_previous() || self.is_changing_secrets())
+    }
+
+    /// Whether the task has been sent values with which it does not run yet.
+    pub(crate) fn is_changing_secrets(&self) -> bool {
+        self.has_secrets_in_transit() || self.deployment_status().is_some_and(|it| it.secrets_change.is_some())
     }
 
     /// Sends the task its current secret values under a new revision.
@@ -312,11 +316,28 @@ impl Flows {
         if let Some(last) = instance.secret_rollout.as_ref().filter(|last| last.holds_values_back() || is_halted()) {
             new.ended = last.ended.clone();
         }
+        if self.level() >= VALUE_WAVES {
+            self.take_over_turns(&instance, &mut new.rollout);
+        }
         instance.secret_rollout = Some(new);
         if self.nodes().has_legacy_rollouts() {
             return self.legacy_mut().end_secret_wave(ctx, instance, &WaveResult::default());
         }
         self.instances.modify(&instance.name.clone(), |stored| *stored = instance);
+    }
+
+    /// Moves the open turns of the instance's secret rollout to its successor. Otherwise nobody would judge the values
+    /// that those tasks are trying.
+    fn take_over_turns(&mut self, instance: &Instance, successor: &mut Rollout) {
+        let Some(last) = &instance.secret_rollout else { return };
+        let is_open = |turn: Turn| turn.rollout == last.rollout.revision && turn.result.is_none();
+        let trying = self.tasks.assigned(instance).filter(|task| task.turns.secrets.is_some_and(is_open));
+        for worker in Vec::from_iter(trying.map(|task| task.node)) {
+            successor.has_had_tasks = true;
+            self.tasks.modify(&instance.name, worker, |task| {
+                task.turns.secrets = task.turns.secrets.map(|turn| Turn { rollout: successor.revision, ..turn });
+            });
+        }
     }
 
     /// Records in each task the values that it had in `before` and that have changed since. Returns whether any task
