@@ -46,6 +46,31 @@ fn a_newer_version_keeps_running_until_the_file_is_applied_again() {
 }
 
 #[test]
+fn a_rollout_of_the_snapshot_is_repeated_only_by_an_operator() {
+    let mut fleet = start(2);
+    fleet.run("flow start till --batch 1 --min-ready 1s --wait", 0);
+    fleet.deploy("till", "");
+    fleet.run("flow upgrade till --min-ready 1h --detach", 0);
+    let versions = |fleet: &Fleet| {
+        let mut starts = ["till-w1", "till-w2"].map(|task| fleet.starts(task).join(" "));
+        starts.sort();
+        starts
+    };
+    wait_for("the first wave", || {
+        if versions(&fleet) == ["1", "1 2"] { Ok(()) } else { Err(versions(&fleet).join(", ")) }
+    });
+    fleet.save_snapshot();
+    fleet.run("flow rollback till --min-ready 1s", 0);
+    fleet.restore();
+
+    fleet.wait_status(&["a restore has interrupted it", "1 task changed since the restored snapshot"]);
+    assert_eq!(versions(&fleet), ["1", "1 2 1"]);
+    fleet.run("flow upgrade till --to 2 --min-ready 1s", 0);
+    assert_eq!(versions(&fleet), ["1 2", "1 2 1 2"]);
+    wait_no_problem_of_the_restore(&fleet);
+}
+
+#[test]
 fn an_operator_can_return_to_the_version_of_the_snapshot_in_waves() {
     let mut fleet = start(2);
     fleet.run("flow start till --batch 1 --min-ready 1s --wait", 0);

@@ -92,6 +92,9 @@ pub struct Rollout {
     /// Whether the rollout only retries tasks that could not switch to the instance's specification.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_retry: bool,
+    /// Whether a restore has failed it. Unlike after another failure, the tasks that it has moved stay where they are.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_interrupted: bool,
     /// For `legacy`: whether this retries tasks after an automatic rollback.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) follows_auto_rollback: bool,

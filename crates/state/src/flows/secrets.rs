@@ -78,7 +78,8 @@ impl Flows {
         let in_use = self
             .tasks
             .iter()
-            .map(|task| &task.secrets.previous)
+            // After a restore, a worker that has yet to report may have the same value as one that has.
+            .flat_map(|task| [&task.secrets.previous, &task.secrets.lost])
             .chain(of_stopped)
             .chain(of_ended.map(|ended| &ended.secrets))
             .flat_map(|it| it.values().copied())

@@ -90,6 +90,7 @@ impl State {
             // Leased tasks start anew, and the snapshot's version is the only one that the cluster can give them.
             self.flows.choose_specs_again(ctx, |instance| instance.when_lost == WhenLost::Replace);
         }
+        self.flows.end_rollouts_after_restore(ctx);
         self.update_queue(ctx).end_after_restore();
         self.track_restored_access(ctx);
     }

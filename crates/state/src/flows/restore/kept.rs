@@ -4,10 +4,11 @@
 //! else happens. Otherwise the task is *kept*: no wave takes it until an operator has changed its instance again.
 
 use crate::flows::Flows;
+use crate::flows::deployments::SwitchPolicy;
 use crate::flows::options::StartFlags;
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::restore::reports::RestoredTasks;
-use crate::flows::rollout::RolloutSubject;
+use crate::flows::rollout::{RolloutState, RolloutSubject};
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
 use longshore_wire::deployment::WaveWait;
@@ -44,6 +45,27 @@ impl<'a> RestoredTasks<'a> {
 }
 
 impl Flows {
+    /// Fails the rollouts that have waves in the snapshot. They may since have been completed, replaced or rolled back,
+    /// so only an operator knows whether to repeat them. Their versions are not to blame, and get no warning.
+    pub(crate) fn end_rollouts_after_restore(&mut self, ctx: ApplyContext) {
+        if self.level() < KEPT_TASKS {
+            return;
+        }
+        let affected = self.instances.iter().filter(|it| it.active_rollout(RolloutSubject::Spec).is_some());
+        for name in Vec::from_iter(affected.filter(|it| !it.is_stopped()).map(|it| it.name.clone())) {
+            let revision = self.next_revision(ctx);
+            self.instances.modify(&name, |instance| {
+                let Some(rollout) = &mut instance.rollout else { return };
+                rollout.state = RolloutState::Failed;
+                rollout.is_interrupted = true;
+                rollout.wave_revision = revision;
+                rollout.reason = Some("a restore has interrupted it".to_owned());
+                rollout.failed_task = None;
+                instance.previous_rollout.take_if(|_| rollout.has_catch_up());
+            });
+        }
+    }
+
     /// Refuses a rollback that would end an adopted project, or start a version of the snapshot on a kept task's data.
     pub(crate) fn check_rollback(&self, instance: &Instance, to: u32) -> Result<(), Failure> {
         let target = instance.specification(to);
@@ -76,7 +98,12 @@ impl Flows {
             let restart_revision = task.deployment.as_ref().map_or(task.revision, |record| record.restart_revision);
             let restart = Some(restart_revision).filter(|revision| self.nodes().is_after_restore(*revision));
             let restart = restart.filter(|_| task.status.is_some());
-            task.keep(status, self.next_revision(ctx), restart);
+            let revision = self.next_revision(ctx);
+            // Compared with the specification that it had in the snapshot, the task would not differ, and catch up.
+            if let Some(instance) = self.instances.get(&name).filter(|it| self.was_due_to_catch_up(it, &task)) {
+                task.deploy(instance, instance.spec(), SwitchPolicy::default(), revision);
+            }
+            task.keep(status, revision, restart);
             self.tasks.insert(task);
             if was_resumed {
                 let _ = self.set_instance(ctx, &name, DesiredInstanceState::Running);
@@ -88,6 +115,12 @@ impl Flows {
             }
             self.outdate_plans(ctx, &name);
         }
+    }
+
+    fn was_due_to_catch_up(&self, instance: &Instance, task: &Task) -> bool {
+        task.spec() != instance.spec()
+            && self.catch_ups().has_missed(instance, task)
+            && self.nodes().node(task.node).is_some_and(|node| !instance.freeze().matches(node))
     }
 }
 

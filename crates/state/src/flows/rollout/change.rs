@@ -160,6 +160,7 @@ impl Flows {
             now: false,
             already_failing: 0,
             is_retry: false,
+            is_interrupted: false,
             follows_auto_rollback: false,
             failed_task: None,
         }

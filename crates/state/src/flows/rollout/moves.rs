@@ -106,9 +106,10 @@ impl Instance {
         Cow::Owned(target)
     }
 
-    /// The running rollout, if it moves tasks.
+    /// The rollout that is running or was interrupted, if it moves tasks.
     pub(crate) fn moving_rollout(&self) -> Option<&Rollout> {
-        self.running_rollout().filter(|rollout| rollout.limit.is_some())
+        let interrupted = self.rollout.as_ref().filter(|rollout| rollout.is_interrupted);
+        self.running_rollout().or(interrupted).filter(|rollout| rollout.limit.is_some())
     }
 }
 

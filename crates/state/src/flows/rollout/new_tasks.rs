@@ -112,6 +112,9 @@ impl NewTasks<'_> {
             (instance.rollout, instance.previous_rollout, instance.secret_rollout) = (None, None, None);
             return;
         }
+        if let Some(rollout) = &mut instance.rollout {
+            rollout.is_interrupted = false;
+        }
         let is_halted = self.catch_ups.halted_rollout(instance, RolloutSubject::Secrets).is_some();
         instance
             .secret_rollout

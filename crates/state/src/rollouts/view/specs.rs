@@ -26,8 +26,11 @@ impl RolloutView<'_> {
             Need::Sent => switch_policy::is_pending(task) && turn.is_none_or(|turn| turn.result.is_none()),
             Need::Nothing | Need::Renumber | Need::Verify | Need::Unstage => false,
         };
-        let stays = || self.freeze.matches(node) || self.state.flows.catch_ups().is_kept(self.instance, task);
-        if would_switch && stays() { Need::Nothing } else { need }
+        // The cluster does not know the arguments of a kept task, so giving up a change may restart it too.
+        let is_kept = self.state.flows.catch_ups().is_kept(self.instance, task);
+        let stays =
+            if is_kept { would_switch || need == Need::Unstage } else { would_switch && self.freeze.matches(node) };
+        if stays { Need::Nothing } else { need }
     }
 
     pub(super) fn spec_position(&self, task: &Task, node: &Node, need: Need) -> Position {
