@@ -69,7 +69,7 @@ pub(super) fn check(world: &mut World) {
             let own = open_problems(world, site).filter(|(_, worker)| worker.is_none_or(|worker| worker == node));
             let stale = own.map(|(problem, _)| problem).find(|problem| {
                 !(PAST_INCIDENTS.contains(&problem.kind.as_str())
-                    || (is_placed_per_site && problem.kind == "instance_down"))
+                    || (is_placed_per_site && ["instance_down", "task_missing"].contains(&problem.kind.as_str())))
             });
             assert!(stale.is_none(), "site {site} has served for five minutes, but has the problem {stale:?}");
         }

@@ -24,7 +24,7 @@ use super::task::Task as WorkerTask;
 use super::world::World;
 use longshore_state::{
     Batch, Canary, Command, DesiredInstanceState, Instance, Rollout, RolloutDefaults, RolloutOverrides, RolloutState,
-    Task, Update, UpgradeOptions, UpgradeTarget,
+    SecretRollout, Task, Update, UpgradeOptions, UpgradeTarget,
 };
 use longshore_wire::deployment::{NO_SECRET_VALUE, Phase};
 use longshore_wire::kv::KvRequest;
@@ -206,14 +206,17 @@ fn outdated_secrets_are_reported(task: &Placed) {
 fn secrets_are_newest_unless_held_back(task: &Placed) {
     let Some(name) = task.outdated_secrets().next() else { return };
     let instance = task.instance;
-    let last = instance.secret_rollout.as_ref().map(|last| &last.rollout);
+    let last = instance.secret_rollout.as_ref();
     // A revocation may have followed the rollout that failed.
     let is_wrong = |site: &super::site::Site| {
         site.task(&instance.name).is_some_and(|other| {
-            task.world.app.has_wrong_value(other.machine.spec()) || other.is_failing(site.host.now)
+            let change = other.machine.status(site.host.now).deployment.and_then(|it| it.secrets_change);
+            task.world.app.has_wrong_value(other.machine.spec())
+                || other.is_failing(site.host.now)
+                || change.is_some_and(|change| change.phase.is_failure())
         })
     };
-    let has_failed = last.is_some_and(holds_values_back) || task.world.sites.iter().any(is_wrong);
+    let has_failed = last.is_some_and(SecretRollout::holds_values_back) || task.world.sites.iter().any(is_wrong);
     let newest = &task.world.app.values[&task.newest_value(name).unwrap()];
     let was_rolled_back = newest.rolled_back_on.contains(instance.name.as_str());
     let active = task.actual.machine.spec();
@@ -298,7 +301,14 @@ fn runs_newest_working_version(task: &Placed) {
     }
     task.world.coverage.reach(Invariant::NewestWorkingVersionRuns);
     assert!(task.is_working(), "a task does not work after the repair: {task}");
-    assert!(task.record.running_version() == expected, "a newer version would work: {task}: version {expected}");
+    // A task that has not been given a label's failed removal can still run the versions that need the label.
+    let keeps_labels = task.record.outdated_labels().next().is_some()
+        && task.instance.secret_rollout.as_ref().is_some_and(SecretRollout::holds_values_back);
+    let version = task.record.running_version();
+    assert!(
+        version == expected || (keeps_labels && version > expected),
+        "a newer version would work: {task}: version {expected}"
+    );
     assert!(task.outdated_secrets().next().is_none(), "a secret is outdated after the repair: {task}");
 }
 

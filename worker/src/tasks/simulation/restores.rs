@@ -4,23 +4,16 @@ use super::app::{Behavior, TILL};
 use super::coverage::Invariant;
 use super::operator::DEADLINE_MS;
 use super::world::World;
-use longshore_state::RolloutState;
 use longshore_wire::task::TaskSpec;
 
 /// A working till that was started after the snapshot keeps its process.
 pub(super) fn working_tasks_stay(world: &mut World) {
     let before = Vec::from_iter((0..world.sites.len()).filter_map(|site| Some((site, lost_process(world, site)?))));
-    let till = world.state().flows().instances().get(TILL);
-    let is_rolling_out =
-        till.and_then(|till| till.rollout.as_ref()).is_some_and(|it| it.state == RolloutState::Running);
     world.run_for(DEADLINE_MS);
     for (site, spec) in before {
         // A till that the snapshot was stopping cannot be told from one that an operator stops now.
         let record = world.state().flows().task(&spec.task);
-        // The same holds for one that the snapshot's rollout has yet to move.
-        let is_moved = is_rolling_out && record.is_none_or(|task| !task.assigned);
-        if world.memory.stopping_in_snapshot.contains(&spec.task) || is_moved || record.is_some_and(|task| task.leased)
-        {
+        if world.memory.stopping_in_snapshot.contains(&spec.task) || record.is_some_and(|task| task.leased) {
             continue;
         }
         world.coverage.reach(Invariant::RestoreStopsNoWorkingTask);

@@ -94,12 +94,18 @@ fn awaits_reboot(world: &World, site: &Site) -> bool {
     let lacks_secret = |task: &super::task::Task| {
         task.process.is_some() && task.machine.spec().secrets.values().any(|version| *version == NO_SECRET_VALUE)
     };
+    let lacks_archive = |task: &super::task::Task| {
+        let is_lost = !world.versions().contains(&task.machine.spec().version);
+        world
+            .coverage
+            .excludes(Exclusion::LostByRestore, is_lost && !site.host.archives.contains(&task.machine.spec().digest))
+    };
     let has_broken_report = |other: &Site| {
         other.host.site != site.host.site && other.task(REPORT).is_some_and(|it| it.is_failing(other.host.now))
     };
     let must_wait = has_broken_neighbour(world, site.host.site)
         || world.sites.iter().any(has_broken_report)
-        || site.tasks.values().any(lacks_secret);
+        || site.tasks.values().any(|task| lacks_secret(task) || lacks_archive(task));
     !site.is_online() || has_started || (!due.is_empty() && !must_wait)
 }
 
