@@ -36,7 +36,7 @@ pub(super) fn print_next_steps(group: &NewGroup, dir: &ControlDir, cluster: &str
     })?;
     print_missing_key_advice(review)?;
     line(
-        "\nInstances, rollouts and secrets are as they were when this state was saved. Repeat later upgrades and rollbacks, and put\n\
+        "\nInstances and secrets are as they were when this state was saved. Repeat unfinished and later changes, and put\n\
           every secret that has changed since again: until then, new tasks and workers before 0.5.0 get its old value.",
     )?;
     line("\nStrict mode is as it was then, too. If you turned it on later, run `longshore cluster strict on` again.")?;
