@@ -99,7 +99,7 @@ impl Flows {
             let restart = Some(restart_revision).filter(|revision| self.nodes().is_after_restore(*revision));
             let restart = restart.filter(|_| task.status.is_some());
             let revision = self.next_revision(ctx);
-            // Compared with the specification that it had in the snapshot, the task would not differ, and catch up.
+            // A task that still runs its old specification would not count as kept, and a catch-up would restart it.
             if let Some(instance) = self.instances.get(&name).filter(|it| self.was_due_to_catch_up(it, &task)) {
                 task.deploy(instance, instance.spec(), SwitchPolicy::default(), revision);
             }

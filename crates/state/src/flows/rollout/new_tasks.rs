@@ -112,6 +112,7 @@ impl NewTasks<'_> {
             (instance.rollout, instance.previous_rollout, instance.secret_rollout) = (None, None, None);
             return;
         }
+        // After a stop, an interrupted move has no tasks left to keep in place.
         if let Some(rollout) = &mut instance.rollout {
             rollout.is_interrupted = false;
         }
