@@ -146,6 +146,10 @@ impl<'a> Gate<'a> {
         let is_wanted = instance.desired_state == DesiredInstanceState::Running && !is_drained;
         let is_stopping = state == Some(TaskState::Stopping) || (is_drained && state == Some(TaskState::Running));
         let is_broken = is_connected && condition.has_failed;
+        // A task that is still paused is about to resume, but a worker before 0.5.0 first downloads its next version.
+        let stays_paused = state == Some(TaskState::Paused)
+            && task.running_version() != task.version
+            && !self.state.nodes().can_stage(node.id);
         let availability = match self.reboots.get(&node.id).map(|target| target.state()) {
             None if is_connected && is_stopping => Availability::Changing,
             _ if !is_wanted || !task.should_run() || task.is_done() => Availability::Idle,
@@ -161,8 +165,7 @@ impl<'a> Gate<'a> {
             {
                 Availability::OnTrial
             }
-            // A task that is still paused is about to resume.
-            None if !condition.works() => Availability::NotReady,
+            None if !condition.works() || stays_paused => Availability::NotReady,
             None if self.running_reader(&instance.name, node.id).is_some() => Availability::InRun,
             None => Availability::Ready,
         };
