@@ -126,8 +126,10 @@ fn rare_seeds_pass() {
         (58_611, "a task that has failed with new values is sent further ones"),
         (64_120, "a frozen task runs the snapshot's version with other arguments"),
         (68_513, "a secret is revoked that only a lost, last good version declares"),
+        (72_086, "a neighbour of 0.4.2 stays paused during a download"),
         (83_208, "the retry of a halted catch-up is replaced by a rollout that fails"),
         (94_072, "a worker returns with a project whose service keeps crashing"),
+        (99_377, "the snapshot's wave has yet to take a former site's value away"),
     ] {
         println!("seed {seed}: {situation}");
         simulate(seed, &states, false);

@@ -58,7 +58,11 @@ impl<'a> SecretResolver<'a> {
             let declared_now = self.secret_versions(task);
             for (declared, version) in reported.secrets.iter().filter(|(name, _)| declared_now.contains_key(*name)) {
                 let (target, (app, name)) = (self.target_version(task, declared), split_declared(&task.app, declared));
-                let is_known = keeps_known_values && self.secrets.find_any_version(app, name, *version).is_some();
+                let known = self.secrets.find_any_version(app, name, *version).filter(|_| keeps_known_values);
+                // The value of a site that the worker has left still goes with the wave of that label.
+                let awaits_label =
+                    |stored| held.previous.get(declared) == Some(version) && self.is_of_other_site(task, stored);
+                let is_known = known.is_some_and(|stored| !awaits_label(stored));
                 if target < revisions.start && (revisions.contains(version) || is_known) {
                     held.lost.extend((*version != target).then(|| (declared.clone(), *version)));
                     held.previous.retain(|other, _| !is_known || other != declared);

@@ -233,7 +233,7 @@ impl<'a> SecretResolver<'a> {
     }
 
     /// Whether a value is for a site that the task's worker has left.
-    fn is_of_other_site(self, task: &Task, stored: &SecretVersion) -> bool {
+    pub(super) fn is_of_other_site(self, task: &Task, stored: &SecretVersion) -> bool {
         let SecretName { app, name, .. } = &stored.secret;
         self.nodes
             .node(task.node)
