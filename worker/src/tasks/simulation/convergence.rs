@@ -379,13 +379,12 @@ fn upgrade_ledger(operator: &mut Operator, current: Option<u32>) -> Option<u32> 
 
 /// Upgrades an instance on all workers at once, and promotes the rollout if it awaits promotion.
 fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
-    let rollout = operator.world.state().flows().instances().get(instance).unwrap().rollout.as_ref();
+    let running = |operator: &Operator| {
+        let rollout = operator.world.state().flows().instances().get(instance).unwrap().rollout.clone();
+        rollout.filter(|it| it.state == RolloutState::Running && it.to == version)
+    };
     // A rollback may still wait for a broken neighbour. It has nothing to return to.
-    let is_rolling_back =
-        rollout.is_some_and(|it| it.is_rollback() && it.state == RolloutState::Running && it.to == version);
-    if rollout.is_some_and(|rollout| rollout.awaits_promotion() && rollout.to == version) {
-        operator.promote(instance, true);
-    }
+    let is_rolling_back = running(operator).is_some_and(|it| it.is_rollback());
     let batch = Batch::Percent(100);
     let options = UpgradeOptions {
         batch,
@@ -395,8 +394,18 @@ fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
         // The ledger's version works, but a till may still take its machine down.
         auto_rollback: instance == TILL && !is_rolling_back,
     };
+    let to = UpgradeTarget::Version(version);
+    // So may a canary, and `--no-canary` is refused until it has been promoted.
+    if running(operator).is_some_and(|it| it.pending_canary().is_some() && !it.awaits_promotion()) {
+        let overrides = RolloutOverrides { now: true, ..RolloutOverrides::default() };
+        assert!(operator.roll_out(Command::Upgrade { instance: instance.to_owned(), to, options, overrides }));
+        settle(operator.world);
+    }
+    if running(operator).is_some_and(|it| it.awaits_promotion()) {
+        operator.promote(instance, true);
+    }
     let overrides = RolloutOverrides { canary: Some(Canary::Off), now: true, freeze: None };
-    let (instance, to) = (instance.to_owned(), UpgradeTarget::Version(version));
+    let instance = instance.to_owned();
     if operator.roll_out(Command::Upgrade { instance: instance.clone(), to, options, overrides: overrides.clone() }) {
         return;
     }
