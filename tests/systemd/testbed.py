@@ -30,7 +30,7 @@ verifiers_file = "verifiers.json"
 [[listen]]
 uri = "longshore://127.0.0.1:{port};transport=tcp"
 [[listen]]
-uri = "longshore://127.0.0.1:{wss_port};transport=wss"
+uri = "longshore://127.0.0.1:{tls_port};transport=tls"
 [tls]
 cert_file = "../ca.pem"
 key_file = "../ca.key"
@@ -76,7 +76,7 @@ class Testbed(contextlib.ExitStack):
     def __init__(self, binary, directory):
         super().__init__()
         self.binary, self.dir = binary, directory
-        self.port, self.wss_port, self.ssh_port = free_port(), free_port(), free_port()
+        self.port, self.tls_port, self.ssh_port = free_port(), free_port(), free_port()
         self.worker = None
 
     def start(self):
@@ -87,12 +87,12 @@ class Testbed(contextlib.ExitStack):
             *("-addext", f"subjectAltName=DNS:{CLUSTER_HOST}", "-addext", "basicConstraints=critical,CA:FALSE"),
             *("-keyout", self.dir / "ca.key", "-out", self.dir / "ca.pem"),
         )
-        config = CONTROL_CONFIG.format(port=self.port, wss_port=self.wss_port, api=free_port())
+        config = CONTROL_CONFIG.format(port=self.port, tls_port=self.tls_port, api=free_port())
         (control / "control.toml").write_text(config + TIMERS_CONFIG)
         self.spawn("control.log", self.binary, "run", "-c", control / "control.toml", "--bootstrap")
         network = f"user,id=n,restrict=on,hostfwd=tcp:127.0.0.1:{self.ssh_port}-:22"
         network += f",guestfwd=tcp:10.0.2.100:8139-cmd:{sys.executable} {HERE / 'relay.py'} {self.port}"
-        network += f",guestfwd=tcp:10.0.2.101:443-cmd:{sys.executable} {HERE / 'relay.py'} {self.wss_port}"
+        network += f",guestfwd=tcp:10.0.2.101:8139-cmd:{sys.executable} {HERE / 'relay.py'} {self.tls_port}"
         qemu = self.spawn(
             "console.log",
             *("qemu-system-x86_64", "-accel", "tcg", "-m", "1024", "-nodefaults", "-display", "none"),
