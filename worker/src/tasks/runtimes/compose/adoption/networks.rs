@@ -40,7 +40,9 @@ impl Networks<'_> {
         if mode.starts_with("container:") {
             return Vec::new();
         }
-        if mode.starts_with("service:") || NETWORK_MODES.contains(&mode) {
+        // Podman calls the mode `bridge` on a project's own networks too.
+        let has_own_networks = mode == "bridge" && container["NetworkSettings"]["Networks"][mode].is_null();
+        if mode.starts_with("service:") || (NETWORK_MODES.contains(&mode) && !has_own_networks) {
             return vec![Edit::merge(&of_mode, json!(mode)), Edit::replace(&of_networks, Value::Null)];
         }
         let mut edits = Vec::new();
