@@ -76,7 +76,7 @@ pub(super) fn of_podman(container: &Value) -> Value {
     json!({"Config": {
         "Env": [home, path, hostname, "TERM=xterm", "container=podman"],
         "Healthcheck": {"Interval": DEFAULT_HEALTH_NANOS, "Timeout": DEFAULT_HEALTH_NANOS, "Retries": 3},
-        "StopSignal": config["StopSignal"],
+        "StopSignal": "SIGTERM",
         "WorkingDir": "/",
     }})
 }

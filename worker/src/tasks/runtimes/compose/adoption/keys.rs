@@ -84,9 +84,21 @@ pub(super) fn normalize(key: &str, item: &Value, is_on_podman: bool) -> Option<S
         "security_opt" if is_seccomp_profile(item) => "seccomp".to_owned(),
         "dns" | "extra_hosts" | "ipv6_address" | "link_local_ips" | "mac_address" | "security_opt" => pair,
         "stop_grace_period" => duration().as_secs().to_string(),
+        // Podman gives a signal's number.
+        "stop_signal" if is_on_podman => signal_number(&item_text)?.to_string(),
         "ulimits" if !item.is_object() => text(&json!({"soft": item, "hard": item})),
         _ => item_text,
     })
+}
+
+/// Linux's number for a signal's name or number. Returns `None` for a real-time signal, whose number varies.
+fn signal_number(signal: &str) -> Option<usize> {
+    const NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP \
+                         TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
+    let signal = signal.to_uppercase();
+    let is_it =
+        |(number, name): &(usize, &str)| signal.trim_start_matches("SIG") == *name || signal == number.to_string();
+    (1..).zip(NAMES.split(' ')).find(is_it).map(|(number, _)| number)
 }
 
 /// Compose gives the engine the content of a seccomp profile in place of its path.

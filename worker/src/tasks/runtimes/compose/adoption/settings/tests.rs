@@ -226,6 +226,15 @@ fn podman_is_compared_only_in_what_it_describes() {
 }
 
 #[test]
+fn podmans_number_of_a_stop_signal_equals_its_name() {
+    let container = |signal: &str| json!({"Config": {"StopSignal": signal}, "HostConfig": {"Runtime": "oci"}});
+    assert_eq!(names(&container("2"), json!({})), ["stop_signal"]);
+    assert_eq!(names(&container("2"), json!({"stop_signal": "SIGINT"})), [""; 0]);
+    assert_eq!(names(&container("15"), json!({})), [""; 0]);
+    assert_eq!(names(&container("37"), json!({"stop_signal": "SIGRTMIN+3"})), [""; 0]);
+}
+
+#[test]
 fn a_limit_is_imported_wherever_compose_requires_it() {
     let paths = |service: Value| {
         let edits = compare(&json!({"HostConfig": {"Memory": 9}}), service).into_iter().flat_map(|it| it.edits);
