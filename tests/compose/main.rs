@@ -17,3 +17,7 @@ mod postgres;
 mod projects;
 mod sites;
 mod versions;
+
+fn is_podman() -> bool {
+    std::env::var("LONGSHORE_TEST_ENGINE").is_ok_and(|it| it != "installed")
+}

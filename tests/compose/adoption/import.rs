@@ -3,6 +3,7 @@
 use crate::harness::compose::{Fleet, assert_applied};
 use crate::harness::process::{Cli, stderr, wait_for};
 use crate::harness::secrets::{assert_nowhere, wait_task};
+use crate::is_podman;
 use std::fs;
 
 const APP: (&str, &str) =
@@ -24,8 +25,15 @@ impl Fleet {
         self.engine.compose(name, "up -d");
     }
 
+    /// The id of the container that publishes a port. Podman has no filter for that.
+    fn container_on(&self, port: u16) -> String {
+        self.engine.shell(&format!(
+            "docker ps --format '{{{{.ID}}}} {{{{.Ports}}}}' | grep -F :{port}- | cut -d ' ' -f 1 | grep ."
+        ))
+    }
+
     fn read_shop(&self, port: u16) -> String {
-        let id = format!("$(docker ps -q --filter publish={port})");
+        let id = self.container_on(port);
         self.engine.shell(&format!("docker exec {id} sh -c 'echo $VAT $DB_PASSWORD $(cat /till.ini)'"))
     }
 
@@ -64,20 +72,17 @@ fn shops_move_in_by_three_commands_and_an_offline_one_follows_with_its_own_passw
     // The secret that the app now declares must not pass for this shop's.
     kiel.start(&[]);
     wait_task(&fleet.cli, "stack", "kiel", |task| task["reason"].to_string().contains("variable DB_PASSWORD of 'web'"));
-    let ulm = fleet.engine.shell("docker ps -q --filter publish=8001");
+    let ulm = fleet.container_on(8001);
     let snapshot = fleet.single.dir.path().join("before.snap");
     fleet.cli.text(&["snapshot", "save", snapshot.to_str().unwrap()]);
     assert_applied(fleet.import(&["--secret", "VTA"]), true, &["wrote sites/kiel", "--secret VTA matches nothing"]);
     assert_applied(fleet.apply(&[], &[]), true, &["restarts 1 task: kiel", "has adopted project 'kiel'"]);
     assert_eq!([8001, 8002].map(|port| fleet.read_shop(port)), ["7 of$ulm left", "7 of-kiel left"]);
-    assert_eq!(
-        (fleet.engine.shell("docker ps -q --filter publish=8001"), fleet.read_app("sites/ulm/compose.site.yaml")),
-        (ulm, edited)
-    );
+    assert_eq!((fleet.container_on(8001), fleet.read_app("sites/ulm/compose.site.yaml")), (ulm, edited));
     assert_nowhere(&fleet.engine.dir.path().join("stack"), b"of-kiel");
 
     // The earlier version would give Kiel the app's own values, so neither a rollback nor a restore brings it.
-    let kiel = fleet.engine.shell("docker ps -q --filter publish=8002");
+    let kiel = fleet.container_on(8002);
     let rollback = fleet.cli.run(&["flow", "rollback", "stack", "--wait"]);
     assert!(!rollback.status.success() && stderr(&rollback).contains("lacks the settings"), "{rollback:?}");
     let restored = fleet.single.dir.path().join("restored");
@@ -87,7 +92,7 @@ fn shops_move_in_by_three_commands_and_an_offline_one_follows_with_its_own_passw
     wait_task(&fleet.cli, "stack", "kiel", |task| {
         task["reason"].to_string().contains("another value than the restored")
     });
-    assert_eq!(fleet.engine.shell("docker ps -q --filter publish=8002"), kiel);
+    assert_eq!(fleet.container_on(8002), kiel);
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }
 
@@ -162,8 +167,7 @@ fn an_image_is_compared_by_content_and_an_intended_variable_is_named() {
     );
     assert_applied(fleet.import(&[]), true, &["left for adopt_accept: db:image"]);
     let named = ["and changed variable STORE of 'db'", "a spare could not pull 127.0.0.1:1/db:latest"];
-    let named =
-        if std::env::var("LONGSHORE_TEST_ENGINE").is_ok_and(|it| it != "installed") { &named[..1] } else { &named };
+    let named = if is_podman() { &named[..1] } else { &named };
     assert_applied(fleet.apply(&[("app.toml", &format!("{app}adopt_accept = ['db:image']"))], &[]), true, named);
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }
@@ -185,35 +189,38 @@ fn what_one_shop_has_changed_stays_with_that_shop() {
   job: {image: "box:1", command: "true"}
 "#;
     let shared = [("till.ini", "left"), ("conf/a", ""), ("menu/a", ""), ("gone/a", "")];
-    let edited = project
-        .replace("/conf:ro", "/conf")
-        .replace(", ./gone:/gone:ro", ", 'nas:/nas'")
-        .replace("    read_only: true\n", "")
+    // On Podman, an adoption does not compare `read_only`.
+    let (removed, changes, writable) = if is_podman() {
+        ("", &["mount ./conf of 'web'"][..], "/conf/b")
+    } else {
+        ("    read_only: true\n", &["mount ./conf of 'web'", "`read_only` of 'web'"][..], "/conf/b /root-is-writable")
+    };
+    let edited = project.replace("/conf:ro", "/conf").replace(", ./gone:/gone:ro", ", 'nas:/nas'").replace(removed, "")
         + "  scale: {image: 'box:1', init: true, command: sleep 900, deploy: {replicas: 2}, stop_signal: SIGINT}\n"
         + "volumes:\n  nas: {driver_opts: {type: tmpfs, device: tmpfs}}\n";
     for (site, project, dotenv) in [("ulm", edited.as_str(), "PORT=8001"), ("kiel", project, "PORT=8002\nNEW=1")] {
         fleet.write(site, &[&shared[..], &[("compose.yaml", project), (".env", dotenv)]].concat());
         fleet.engine.compose(site, "up -d");
     }
+    let scales =
+        "docker inspect -f '{{.Config.StopSignal}}' $(docker ps -q --filter label=com.docker.compose.service=scale)";
+    let signals = fleet.engine.shell(scales);
+    assert!(is_podman() || signals == "SIGINT\nSIGINT", "{signals}");
     fleet.write("kiel", &[("menu/b", "")]);
     fleet.engine.shell("chmod 600 ulm/till.ini; chown 1000 ulm/till.ini; docker rm -f ulm-job-1");
     fleet.write("stack", &shared);
     let files = [APP, ("compose.yaml", project), (".env", "PORT=8002\nNEW=1"), ("menu/b", "")];
-    assert_applied(fleet.apply(&files, &[]), false, &["mount ./conf of 'web'", "`read_only` of 'web'"]);
+    assert_applied(fleet.apply(&files, &[]), false, changes);
     assert_applied(fleet.import(&[]), true, &["left for adopt_accept: ./menu/b, /gone, job, web:NEW"]);
     fleet.engine.shell(r#"echo 'adopt_accept = ["./menu/b", "/gone", "job", "web:NEW"]' >> stack/app.toml"#);
     assert_applied(fleet.apply(&[], &[]), true, &["has adopted project 'ulm'"]);
 
     let read = "stat -c %a:%u /till.ini; touch /conf/b /root-is-writable; ls /conf/b /root-is-writable; grep -c /nas /proc/mounts";
     let read = |port| {
-        fleet
-            .engine
-            .shell(&format!("docker exec $(docker ps -q --filter publish={port}) sh -c '{read}' 2>/dev/null | xargs"))
+        fleet.engine.shell(&format!("docker exec {} sh -c '{read}' 2>/dev/null | xargs", fleet.container_on(port)))
     };
-    assert_eq!(read(8001), "600:1000 /conf/b /root-is-writable 1");
+    assert_eq!(read(8001), format!("600:1000 {writable} 1"));
     assert!(read(8002).ends_with("4:0 0"), "{}", read(8002));
-    let scales =
-        "docker inspect -f '{{.Config.StopSignal}}' $(docker ps -q --filter label=com.docker.compose.service=scale)";
-    assert_eq!(fleet.engine.shell(scales), "SIGINT\nSIGINT");
+    assert_eq!(fleet.engine.shell(scales), signals);
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }

@@ -69,7 +69,7 @@ fn describe(fleet: &Fleet, service: &str) -> [Value; 2] {
 #[test]
 fn every_key_of_a_container_is_refused_by_name_and_then_imported() {
     // Podman describes fewer keys.
-    if std::env::var("LONGSHORE_TEST_ENGINE").is_ok_and(|it| it != "installed") {
+    if crate::is_podman() {
         return;
     }
     let Some(fleet) = Fleet::start() else { return };

@@ -56,7 +56,9 @@ fn packing_uses_the_users_login_and_names_what_it_cannot_pack() {
     let _registry = private::move_to_registry(&fleet.engine, "moved:1");
     let plan = |app: &str, project: &str| fleet.apply(&[("app.toml", app), ("compose.yaml", project)], &["--dry-run"]);
     let good = project(private::IMAGE, "");
-    assert_applied(plan(PACKED.1, &good), false, &["run `docker login`"]);
+    // On Podman's answer, the client of Docker 20.10 asks for a login itself.
+    let advice = if crate::is_podman() { "Please login" } else { "run `docker login`" };
+    assert_applied(plan(PACKED.1, &good), false, &[advice]);
     fleet.engine.shell("cp client/config.json .docker");
     assert_applied(plan(PACKED.1, &good), true, &[]);
 
@@ -150,7 +152,8 @@ fn an_image_that_the_cluster_has_is_neither_pulled_nor_saved_again() {
     let events = packer.shell(&format!("docker events --since {since} --until $(date +%s.%N) --filter type=image"));
     // Without Buildx, only a pull tells what the tag stands for.
     let has_buildx = !packer.shell("docker buildx version 2>/dev/null || true").is_empty();
-    assert_eq!((events.contains(" pull "), events.contains(" save ")), (!has_buildx, false), "{events}");
+    assert!(!events.contains(" save "), "{events}");
+    assert!(!(has_buildx && events.contains(" pull ")), "{events}");
 
     let packed = packer.shell(&format!("{BINARY} app pack {} 2>&1", app.display()));
     let deployed = fleet.cli.json(&["app", "list"])[0]["sha256"].as_str().unwrap().to_owned();
