@@ -6,9 +6,9 @@
 //! ```
 //!
 //! A waiting connection costs a socket and a few hundred bytes, and an active one about 10 KB. Many connections may
-//! therefore wait while few are active, and addresses take turns. An address may not have more connections
-//! than there is free capacity, so a new address is always admitted, however many connections another one opens.
-//! (Network switches use the same "dynamic threshold" rule for their shared buffers.)
+//! therefore wait while few are active, and addresses take turns. Of either kind, an address may not
+//! have more connections than there is free capacity, so a new address gets its handshake however many connections
+//! others open. (Network switches use the same "dynamic threshold" rule for their shared buffers.)
 //!
 //! When a whole fleet dials at once, a handshake that starts must also finish in time, or its work is lost. Three rules
 //! pace the starts, without assuming anything about the CPU or the network:
@@ -230,7 +230,7 @@ impl State {
         if self.is_starting || !may_open || self.active >= limits.max_active {
             return;
         }
-        let Some(next) = self.dequeue() else { return };
+        let Some(next) = self.dequeue(limits.max_active - self.active) else { return };
         let entry = self.addresses.get_mut(&next).expect("a queued address has connections");
         // Newest first, because that client has the most time left.
         let (_, activation) = entry.waiting.pop_last().expect("a queued address has a waiting connection");
@@ -252,10 +252,10 @@ impl State {
         Some(self.last_started_at? + self.pause).filter(|end| *end > Instant::now())
     }
 
-    /// Takes the first address of the next lane that has one.
-    fn dequeue(&mut self) -> Option<IpAddr> {
-        let later_lanes = self.ready_queue.range((self.last_lane, i64::MAX)..);
-        let (&key, _) = later_lanes.chain(&self.ready_queue).next()?;
+    /// Takes the first address with fewer than `free` active connections, from the next lane that has one.
+    fn dequeue(&mut self, free: usize) -> Option<IpAddr> {
+        let mut queue = self.ready_queue.range((self.last_lane, i64::MAX)..).chain(&self.ready_queue);
+        let (&key, _) = queue.find(|(_, address)| self.addresses[*address].active < free)?;
         self.last_lane = key.0;
         self.ready_queue.remove(&key)
     }

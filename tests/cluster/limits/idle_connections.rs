@@ -18,11 +18,11 @@ const FLOOD_CONNECTIONS: usize = 10_000;
 const SOURCE_ADDRESSES: u8 = 20;
 /// The allowed growth of the node's memory: 10 KiB per connection, in a debug build.
 const MAX_GROWTH_KIB: u64 = 100 * 1024;
-/// The longest time that a silent connection may stay open. The node closes it after 5 s; the rest is slack for a busy
-/// machine.
+/// The longest time that a silent connection may stay open. The node closes it after at most 12 s; the rest is slack for
+/// a busy machine.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(20);
 /// The time allowed for a worker to connect during the flood. A worker that had to queue behind the flood, where each
-/// connection holds a permit for 5 s, would need almost a minute.
+/// connection holds a permit for 8 s, would need over a minute.
 const MAX_WORKER_CONNECT_TIME: Duration = Duration::from_secs(25);
 
 /// Counts the node's open file descriptors. A count on the client side would be too high, because a client also

@@ -46,7 +46,7 @@ fn storm(count: u8) -> Vec<AdmissionPermit> {
 
 #[tokio::test]
 async fn one_address_cannot_use_all_capacity() {
-    let admission = admission_with(100, 10, 4);
+    let admission = admission_with(100, 12, 4);
     let mut greedy: Vec<_> = (0..1000).filter_map(|_| admission.try_admit(host(1))).collect();
     assert_eq!(greedy.len(), 50, "one address gets half of the capacity");
     start_all(&mut greedy, Stage::Authenticating);
@@ -61,16 +61,12 @@ async fn one_address_cannot_use_all_capacity() {
 }
 
 #[tokio::test]
-async fn a_new_address_is_served_first() {
-    let admission = admission_with(1000, 4, 4);
-    let hosts = [1, 1, 1, 2, 1, 1, 1, 2, 2, 2];
-    let mut permits: Vec<_> = hosts.into_iter().map(|number| admission.try_admit(host(number)).unwrap()).collect();
-    assert_eq!(start_all(&mut permits, Stage::Authenticating), 4);
+async fn a_new_address_does_not_wait_for_stalled_handshakes_of_others() {
+    let admission = admission_with(1000, 16, 8);
+    let mut stalled: Vec<_> = (0..60_u8).map(|number| admission.try_admit(host(number % 3)).unwrap()).collect();
+    assert!(start_all(&mut stalled, Stage::Authenticating) >= 12, "each address gets as much as remains free");
     let mut newcomer = admission.try_admit(host(200)).unwrap();
-    assert!(!is_active(&mut newcomer));
-    let active_index = permits.iter_mut().position(is_active).unwrap();
-    drop(permits.remove(active_index));
-    assert!(is_active(&mut newcomer), "the new address is activated first");
+    assert!(is_active(&mut newcomer));
 }
 
 #[tokio::test]
