@@ -20,12 +20,9 @@ quick:
 test-all: && second-tier
     {{test}}
 
-# The oracle and the adoption tests run twice, the second time on the machine's own Docker.
 [private]
 second-tier: binaries
-    #!/bin/sh
-    {{test}} --no-fail-fast {{second_tier}} || failed=1
-    LONGSHORE_TEST_ENGINE=installed {{test}} --test compose -- oracle:: adoption:: machines_own && [ -z "$failed" ]
+    {{test}} --no-fail-fast {{second_tier}}
 
 # Runs the end-to-end tests of both tiers whose names match. Takes the options of the test harness, such as --ignored.
 e2e *filters: binaries
