@@ -58,6 +58,11 @@ fn service(name: &str, keys: &str) -> String {
 fn describe(fleet: &Fleet, service: &str) -> [Value; 2] {
     let line = format!("docker inspect -f '{{{{json .}}}}' {}", fleet.container(service));
     let mut container: Value = serde_json::from_str(&fleet.engine.shell(&line)).unwrap();
+    // The adopted network is external, and Compose 2.26 names such a network by its id.
+    let network = &container["NetworkSettings"]["Networks"]["stack_default"];
+    if container["HostConfig"]["NetworkMode"] == network["NetworkID"] {
+        container["HostConfig"]["NetworkMode"] = "stack_default".into();
+    }
     ["Config", "HostConfig"].map(|part| {
         let fields = container[part].as_object_mut().unwrap();
         fields.retain(|name, _| !["Image", "Labels", "Mounts"].contains(&name.as_str()));
