@@ -610,6 +610,8 @@ class Changes(unittest.TestCase):
             wait_new_level(cluster)
             for name in ("w1", "w2"):
                 cluster.nodes[name].wait_up()
+            # 0.1.0 stores no levels of workers, so the new control node records them after they have reconnected.
+            wait_for("w2's level", lambda: cluster.api("GET /v1/nodes/w2")["feature_level"] == NEW_LEVEL)
             (warning,) = [
                 each for each in cluster.json(f"{upgrade} --dry-run")["plan"]["warnings"] if "min_ready" in each
             ]
