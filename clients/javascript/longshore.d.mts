@@ -209,4 +209,6 @@ export declare class Lock {
     put(key: string, value: Value): Promise<number>;
     /** Frees the lock. If the cluster is unreachable, the lock expires instead. */
     release(): Promise<void>;
+    /** Releases the lock at the end of a block that has declared it with `await using`. */
+    [Symbol.asyncDispose](): Promise<void>;
 }

@@ -398,6 +398,11 @@ export class Lock {
     await client.delete(this.key, { revision: this.revision }).catch(() => false);
   }
 
+  /** Releases the lock at the end of a block that has declared it with `await using`. */
+  async [Symbol.asyncDispose]() {
+    await this.release();
+  }
+
   #expiresAt() {
     return this.#renewedAt + this.#ttlMs * TRUSTED_TTL_FRACTION;
   }

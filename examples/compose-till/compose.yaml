@@ -1,6 +1,6 @@
 services:
   till:
-    image: node:22-alpine
+    image: node:26-alpine
     command: node /app/till.mjs
     init: true
     restart: always

@@ -21,6 +21,10 @@ const decode = (_, value) => (value?.bytes ? Uint8Array.from(value.bytes) : (val
 async function perform(target, method, args, { ttl, timeout, request_id: requestId, ...options }) {
   if (method === "next") return (await target.next()).value;
   if (method === "state") return { held: target.held, lost: target.lost.aborted, revision: target.revision };
+  if (method === "leave_block") {
+    await using lock = target;
+    return lock.held;
+  }
   const durations = { ttlMs: ttl && 1000 * ttl, timeoutMs: timeout && 1000 * timeout };
   const result = await target[method](...args, { ...options, ...durations, requestId });
   return result instanceof Lock || result?.[Symbol.asyncIterator] ? objects.push(result) - 1 : result;

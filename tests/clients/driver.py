@@ -28,6 +28,9 @@ def perform(target: Any, method: str, args: list[Any], options: dict[str, Any]) 
         return next(target, None)
     if method == "state":
         return {"held": target.held, "lost": target.lost.is_set(), "revision": target.revision}
+    if method == "leave_block":
+        with target:
+            return target.held
     result = getattr(target, method)(*args, **options)
     if method == "entries":
         return {"entries": result[0], "revision": result[1]}

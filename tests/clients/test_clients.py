@@ -234,6 +234,10 @@ class Suite(unittest.TestCase):
         self.assertEqual([successor.state()[field] for field in ("held", "lost")], [False, False])
         self.assertIsNone(rival.get("renewed"))
 
+    def test_a_lock_is_released_at_the_end_of_its_block(self) -> None:
+        self.assertTrue(self.client().lock("scoped").leave_block())
+        self.assertIsNone(self.client("w2").get("scoped"))
+
     def test_a_holder_that_is_cut_off_loses_the_lock_first_and_cannot_write(self) -> None:
         lock = self.client().lock("cut-off", ttl=2)
         with self.stopped("w1"):

@@ -53,7 +53,7 @@ fn the_compose_example_sells_through_a_restart_of_the_worker() {
     }
     let Some(mut fleet) = Fleet::start() else { return };
     // The service runs this machine's Node.js, with the dynamic loader that comes with curl.
-    fleet.engine.import("node:22-alpine", &["curl"]);
+    fleet.engine.import("node:26-alpine", &["curl"]);
     let app = copy_example("compose-till", fleet.engine.dir.path());
     std::fs::write(app.join("compose.override.yaml"), "services: {till: {volumes: ['/usr:/usr:ro']}}").unwrap();
     fleet.cli.text(&["topic", "create", "sales"]);
