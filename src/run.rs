@@ -35,7 +35,6 @@ use longshore_wire::maintenance::WorkerSettings;
 use longshore_worker::{SettingsOptions, SettingsRequest};
 use overlay::Overlays;
 use roles::{ExitReason, Roles};
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -176,7 +175,7 @@ async fn wait_for_replacement(phase: Option<UpgradePhase>, roles: &Roles, upgrad
 }
 
 /// Stores the configuration as the last good one once the node has connected with it. Never returns.
-async fn keep_good_config(loaded: &Loaded, roles: &Roles) -> Infallible {
+async fn keep_good_config(loaded: &Loaded, roles: &Roles) -> ! {
     roles.connected().await;
     loaded.mark_good();
     std::future::pending().await

@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 90
     # The tests need root on Debian 12. They run Docker, which needs cgroups, and a directory that is no overlay.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --cgroupns=host
       volumes: [/tmp]
     steps:
@@ -27,6 +27,6 @@ jobs:
       - run: git config --system safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run

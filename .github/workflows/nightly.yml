@@ -32,7 +32,7 @@ jobs:
     timeout-minutes: 240
     # The same machine as in ci.yml.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --cgroupns=host
       volumes: [/tmp]
     steps:
@@ -44,7 +44,7 @@ jobs:
       - run: git config --system safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
       - uses: extractions/setup-just@v3
       - run: just nightly "$PART"

@@ -101,7 +101,7 @@ impl Client {
     /// # Errors
     /// Fails if the token is malformed, or would cross the network unencrypted.
     pub fn with_token(&self, token: &str) -> Result<Self, Error> {
-        let value = HeaderValue::from_str(&format!("Bearer {token}"));
+        let value = HeaderValue::from_bytes(format!("Bearer {token}").as_bytes());
         let mut value = value.map_err(|_| Error::usage("the token contains invalid characters"))?;
         value.set_sensitive(true);
         if !self.pool.addresses.iter().all(Address::is_confidential) {

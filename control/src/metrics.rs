@@ -31,9 +31,33 @@ pub(crate) fn write_family<const N: usize>(
 ) -> fmt::Result {
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
     for (values, value) in series {
-        // The library does not escape label values.
-        let values = values.map(|text| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"));
         family.encode_family(&labels.into_iter().zip(values).collect::<Vec<_>>())?.encode_gauge(&value)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prometheus_client::collector::Collector;
+    use prometheus_client::encoding::text;
+    use prometheus_client::registry::Registry;
+
+    #[derive(Debug)]
+    struct Site(&'static str);
+
+    impl Collector for Site {
+        fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+            write_family(&mut encoder, ("up", "Help"), ["site"], [([self.0.to_owned()], 1_i64)].into_iter())
+        }
+    }
+
+    #[test]
+    fn label_values_are_escaped_once() {
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(Site("a\"b\\c\nd")));
+        let mut output = String::new();
+        text::encode(&mut output, &registry).unwrap();
+        assert!(output.contains(r#"up{site="a\"b\\c\nd"} 1"#), "{output}");
+    }
 }

@@ -51,7 +51,7 @@ impl Loaded {
         let config = loaded?;
         // It usually does not exist.
         let _ = fs::remove_file(config.node.data_dir.join(REJECTED_FILE));
-        Ok(Self { files: Some(files).filter(|_| config.node.roles == [Role::Worker]), config, overlay, error: None })
+        Ok(Self { files: (config.node.roles == [Role::Worker]).then_some(files), config, overlay, error: None })
     }
 
     /// Stores the files as the last good ones.

@@ -55,7 +55,8 @@ impl Proxy {
     /// or `socks5h`. `no_proxy` lists exceptions in the format of the `NO_PROXY` environment variable. Returns `None`
     /// if `url` is not such a URL.
     pub fn new(url: &str, no_proxy: &str) -> Option<Self> {
-        let intercept = Matcher::builder().all(url).build().intercept(&Uri::from_static("https://any.example"))?;
+        let intercept =
+            Matcher::builder().all(url).build_lossy().intercept(&Uri::from_static("https://any.example"))?;
         let (scheme, default_port) = match intercept.uri().scheme_str()? {
             "http" => (Scheme::Http, 3128),
             "https" => (Scheme::Https, 443),

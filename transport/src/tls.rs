@@ -60,6 +60,7 @@ impl TlsError {
 /// Returns the crypto provider. It is passed explicitly because another library may change the process default.
 fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+        #[expect(deprecated, reason = "the provider with post-quantum key exchange needs aws-lc")]
         let mut provider = rustls::crypto::ring::default_provider();
         // As in browsers, AES-128 goes first. It matches the strength of the key exchange, and is faster than AES-256.
         provider.cipher_suites.sort_by_key(|it| it.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);

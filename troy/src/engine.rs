@@ -16,7 +16,6 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use report::Reporter;
 use shutdown::Shutdown;
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -89,7 +88,7 @@ impl Engine {
     }
 }
 
-async fn handle_signals(hub: &Hub, shutdown: &Shutdown<'_>, worker: Option<&AppSocket>) -> Result<Infallible> {
+async fn handle_signals(hub: &Hub, shutdown: &Shutdown<'_>, worker: Option<&AppSocket>) -> Result<!> {
     let mut pause = signal(SignalKind::user_defined1())?;
     let mut resume = signal(SignalKind::user_defined2())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -121,7 +120,7 @@ async fn handle_signals(hub: &Hub, shutdown: &Shutdown<'_>, worker: Option<&AppS
 }
 
 /// Fires the timeouts of windows and batches every `TICK_INTERVAL`, except while the flow is closing.
-async fn run_ticks(hub: &Hub, shutdown: &Shutdown<'_>) -> Infallible {
+async fn run_ticks(hub: &Hub, shutdown: &Shutdown<'_>) -> ! {
     loop {
         sleep(TICK_INTERVAL).await;
         if hub.phase() != Phase::Closing {
@@ -134,8 +133,8 @@ async fn run_ticks(hub: &Hub, shutdown: &Shutdown<'_>) -> Infallible {
 }
 
 /// Serves the requests that the worker forwards to this task. Only `metrics` is supported.
-async fn serve_requests(hub: &Hub, worker: Option<&AppSocket>) -> Infallible {
-    let Some(worker) = worker else { return pending().await };
+async fn serve_requests(hub: &Hub, worker: Option<&AppSocket>) -> ! {
+    let Some(worker) = worker else { pending::<!>().await };
     let handler = |name: &str| match name {
         "metrics" => Ok(format!("{}\n", hub.metrics())),
         _ => Err(format!("unknown request '{name}'; a Troy app supports only 'metrics'")),

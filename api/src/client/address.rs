@@ -106,6 +106,7 @@ fn tls_config(certificates: Vec<CertificateDer<'static>>) -> io::Result<Tls> {
     if roots.is_empty() {
         return Err(io::Error::other(EmptyTrustStoreError));
     }
+    #[expect(deprecated, reason = "the provider with post-quantum key exchange needs aws-lc")]
     let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
     Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))

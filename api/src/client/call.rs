@@ -247,7 +247,7 @@ impl Request {
     }
 
     fn set_header(&mut self, name: &str, value: &str) -> Result<(), Error> {
-        let header = HeaderName::try_from(name).ok().zip(value.try_into().ok());
+        let header = HeaderName::try_from(name).ok().zip(value.as_bytes().try_into().ok());
         let (name, value) = header.ok_or_else(|| invalid_header(name))?;
         self.headers.insert(name, value);
         Ok(())
@@ -339,6 +339,14 @@ mod tests {
         assert_eq!(expand_path("/v1/apps/{app}/flows/{flow}", &["x/y", "z"]), "/v1/apps/x%2Fy/flows/z");
         assert_eq!(expand_path("/v1/topics/{topic}/records", &["{a}"]), "/v1/topics/%7Ba%7D/records");
         assert_eq!(expand_path("/v1/topics", &[]), "/v1/topics");
+    }
+
+    #[test]
+    fn header_value_may_be_any_text_but_not_a_second_line() {
+        let mut request = Request::default();
+        request.set_header("x-site", "Köln").unwrap();
+        assert_eq!(request.headers["x-site"], "Köln");
+        assert!(request.set_header("x-site", "a\r\nb: c").is_err());
     }
 
     #[test]

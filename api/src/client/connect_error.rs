@@ -153,13 +153,17 @@ II30/vHJaA==
 -----END CERTIFICATE-----
 ";
 
+    #[expect(deprecated, reason = "the provider with post-quantum key exchange needs aws-lc")]
+    fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+        Arc::new(rustls::crypto::ring::default_provider())
+    }
+
     /// Verifies the `presented` certificate against the `trusted` one, and returns the kind of the resulting error.
     fn verify(trusted: &str, presented: &str, host: &str, unix_time: u64) -> ConnectErrorKind {
         let parse = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
         let mut roots = rustls::RootCertStore::empty();
         roots.add(parse(trusted)).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build().unwrap();
         let now = UnixTime::since_unix_epoch(Duration::from_secs(unix_time));
         let error = verifier.verify_server_cert(&parse(presented), &[], &host.try_into().unwrap(), &[], now);
         ConnectError::from_io(&Address::parse("https://a.test").unwrap(), &io::Error::other(error.unwrap_err())).kind
@@ -167,7 +171,7 @@ II30/vHJaA==
 
     #[test]
     fn plain_http_at_an_https_address_names_the_setting() {
-        let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let config = rustls::ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(rustls::RootCertStore::empty())

@@ -16,7 +16,6 @@ use longshore_transport::{MessageReader, MessageWriter, Session};
 use longshore_wire::client::UPGRADE_PROTOCOL;
 use longshore_wire::shell::{ShellInput, ShellOutput, ShellRequest, Terminal};
 use longshore_wire::{class, encode};
-use std::convert::Infallible;
 use std::future::pending;
 use std::io::{self, ErrorKind, IsTerminal as _};
 use terminal::RawMode;
@@ -110,7 +109,7 @@ async fn write_output(session: &Session, reader: &mut MessageReader<'_, ShellOut
 }
 
 /// Queues standard input. `escape` is set for a terminal, whose end is a hangup rather than the end of the input.
-async fn read_input(queue: &mpsc::Sender<ShellInput>, mut escape: Option<EscapeFilter>) -> anyhow::Result<Infallible> {
+async fn read_input(queue: &mpsc::Sender<ShellInput>, mut escape: Option<EscapeFilter>) -> anyhow::Result<!> {
     let disconnected = || CliError::new(Exit::Unreachable, "disconnected; the command gets SIGHUP");
     let mut stdin = output::async_stdin();
     let mut buffer = vec![0; INPUT_CHUNK_BYTES];
@@ -129,7 +128,7 @@ async fn read_input(queue: &mpsc::Sender<ShellInput>, mut escape: Option<EscapeF
 }
 
 /// Queues the window size after each change, and once at the start, because it may have changed while connecting.
-async fn watch_window_size(queue: &mpsc::Sender<ShellInput>) -> anyhow::Result<Infallible> {
+async fn watch_window_size(queue: &mpsc::Sender<ShellInput>) -> anyhow::Result<!> {
     let mut changes = signal(SignalKind::window_change())?;
     loop {
         queue.send(ShellInput::Resize(terminal::window_size())).await?;
@@ -138,7 +137,7 @@ async fn watch_window_size(queue: &mpsc::Sender<ShellInput>) -> anyhow::Result<I
 }
 
 /// Sends queued input. The reading side reports a broken stream.
-async fn send_input(mut queued: mpsc::Receiver<ShellInput>, writer: &mut MessageWriter<'_, ShellInput>) -> Infallible {
+async fn send_input(mut queued: mpsc::Receiver<ShellInput>, writer: &mut MessageWriter<'_, ShellInput>) -> ! {
     while let Some(input) = queued.recv().await {
         if writer.send(&input).await.is_err() {
             break;

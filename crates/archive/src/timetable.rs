@@ -171,6 +171,12 @@ mod tests {
     }
 
     #[test]
+    fn step_from_a_weekday_ends_on_saturday() {
+        assert_eq!(ticks("0 3 * * 1/2", "2027-01-04T00:00Z", 4), "04 02:00, 06 02:00, 08 02:00, 11 02:00");
+        assert_eq!(ticks("0 3 * * 1-7/2", "2027-01-08T00:00Z", 2), "08 02:00, 10 02:00");
+    }
+
+    #[test]
     fn wildcard_interval_is_unaffected_by_dst() {
         assert_eq!(ticks("30 * * * *", "2027-03-28T00:00Z", 3), "28 00:30, 28 01:30, 28 02:30");
         assert_eq!(ticks("30 * * * *", "2027-10-31T00:00Z", 3), "31 00:30, 31 01:30, 31 02:30");

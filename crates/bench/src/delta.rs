@@ -23,8 +23,8 @@ const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) async fn delta(args: &crate::args::Delta, timing: Timing, builds: &[Build]) -> anyhow::Result<Vec<Case>> {
     let [build] = builds else { anyhow::bail!("this benchmark measures one build; omit --against") };
     let mut cases = measure_one_line(build, timing).await?;
-    for pair in args.pair.chunks_exact(2) {
-        cases.extend(measure_pair(build, &pair[0], &pair[1]).await?);
+    for [old, new] in args.pair.as_chunks().0 {
+        cases.extend(measure_pair(build, old, new).await?);
     }
     if let [old, new] = args.binaries.as_slice() {
         cases.push(measure_node_upgrade(old, new).await?);

@@ -16,7 +16,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
             "the unit `{unit:.20}` usually means bits; specify the size in bytes, for example 10MB or 10MiB"
         ));
     }
-    match text.parse() {
+    match text.replace(char::is_whitespace, " ").parse() {
         // The library saturates on overflow.
         Ok(ByteSize(u64::MAX)) => Err("the size is too large: it must fit in 64 bits".to_owned()),
         Ok(ByteSize(0)) => Err("the size must be greater than 0".to_owned()),
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn sizes_accept_common_spellings() {
-        for text in ["512MiB", "512 MiB", "512mib", "512Mi", " 0.5GiB\r", "524288KiB", "536870912B"] {
+        for text in ["512MiB", "512 MiB", "512\u{a0}MiB", "512mib", "512Mi", " 0.5GiB\r", "524288KiB", "536870912B"] {
             assert_eq!(parse_size(text), Ok(512 << 20), "{text}");
         }
         for text in ["1500MB", "1500M", "1500m", "1500mb", "1.5G", "1.5 GB", "1500000kB", "1500000KB"] {

@@ -138,7 +138,7 @@ impl DiskSpace {
         }
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         let subtract = |grace: u64| grace.checked_sub(bytes);
-        match self.0.grace_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract) {
+        match self.0.grace_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, subtract) {
             Ok(_) => Ok(()),
             Err(_) => Err(self.no_space_error()),
         }

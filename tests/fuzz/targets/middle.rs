@@ -15,7 +15,7 @@ type Edits = Vec<(usize, u8)>;
 /// its meaning.
 pub(crate) fn run(data: &[u8]) {
     let mut edits: [Edits; 2] = Default::default();
-    for edit in data.chunks_exact(3).take(16) {
+    for edit in data.as_chunks::<3>().0.iter().take(16) {
         let direction = usize::from(edit[0] >> 7);
         edits[direction].push((usize::from(edit[0] & 0x7f) << 4 | usize::from(edit[1] & 0xf), edit[2]));
     }

@@ -1,7 +1,7 @@
 //! The destinations that bypass a proxy, in the syntax of `NO_PROXY`.
 //!
 //! hyper-util matches domains, addresses and networks. This module adds the spellings that Go and wget also accept:
-//! `*.domain`, `host:port`, brackets, a trailing dot, and spaces between entries.
+//! `*.domain`, `host:port`, brackets, and spaces between entries.
 
 use super::Authority;
 use ::http::Uri;
@@ -12,8 +12,8 @@ pub(super) struct NoProxy(Vec<Rule>);
 
 /// One entry of the list.
 struct Rule {
-    /// Intercepts every host except those of the entry. `None` for `*`, which in hyper-util would not cover addresses.
-    other_hosts: Option<Matcher>,
+    /// Intercepts every host except those of the entry.
+    other_hosts: Matcher,
     /// The only port that the entry applies to, if any.
     port: Option<u16>,
 }
@@ -28,25 +28,21 @@ impl NoProxy {
     /// Whether an entry covers this port of a host name or an IP address.
     pub(super) fn matches(&self, host: &str, port: u16) -> bool {
         // A name that is no valid authority cannot be requested from a proxy.
-        let Ok(uri) = format!("https://{}", Authority(host.trim_end_matches('.'), port)).parse::<Uri>() else {
+        let Ok(uri) = format!("https://{}", Authority(host, port)).parse::<Uri>() else {
             return true;
         };
-        self.0.iter().any(|rule| {
-            let is_listed_host = rule.other_hosts.as_ref().is_none_or(|others| others.intercept(&uri).is_none());
-            is_listed_host && rule.port.is_none_or(|only| only == port)
-        })
+        self.0
+            .iter()
+            .any(|rule| rule.other_hosts.intercept(&uri).is_none() && rule.port.is_none_or(|only| only == port))
     }
 }
 
 impl Rule {
     fn parse(entry: &str) -> Self {
         let (host, port) = split_port(entry);
-        if host == "*" {
-            return Self { other_hosts: None, port };
-        }
-        let host = host.trim_matches(['[', ']']).trim_start_matches('*').trim_end_matches('.');
+        let host = if host == "*" { host } else { host.trim_matches(['[', ']']).trim_start_matches('*') };
         // The matcher needs a proxy URL, which is never dialed.
-        Self { other_hosts: Some(Matcher::builder().all("http://unused.invalid").no(host).build()), port }
+        Self { other_hosts: Matcher::builder().all("http://unused.invalid").no(host).build_lossy(), port }
     }
 }
 

@@ -2,6 +2,7 @@
 //! its own exporter.
 
 use crate::harness::{client_tls, endpoint, listen, with_timeout};
+use crate::trust::provider;
 use longshore_transport::{DialOptions, Link, dial};
 use longshore_wire::Transport;
 use rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
@@ -12,10 +13,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 const VERSIONS: [&SupportedProtocolVersion; 2] = [&rustls::version::TLS12, &rustls::version::TLS13];
-
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
 
 /// Returns the connection's TLS channel binding value (RFC 9266).
 fn exporter<D>(connection: &rustls::ConnectionCommon<D>) -> [u8; 32] {

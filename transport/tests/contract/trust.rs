@@ -156,6 +156,7 @@ async fn dial_bare(config: rustls::ServerConfig) -> (Result<Link, DialError>, Op
     })
 }
 
+#[expect(deprecated, reason = "the provider with post-quantum key exchange needs aws-lc")]
 pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

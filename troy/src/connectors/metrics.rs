@@ -27,7 +27,7 @@ impl Connector for Metrics {
         context.mark_ready();
         let mut outlet = Outlet::new(context, local_origin("tremor-metrics", None));
         let measure = async {
-            for second in 1.. {
+            for second in 1..=u64::MAX {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 for measurement in context.hub.measurements(second) {
                     outlet.emit(Port::Out, measurement, Value::object()).await;

@@ -37,7 +37,7 @@ impl Connector for Metronome {
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         timer.reset();
         let emit_ticks = async {
-            for id in 0_u64.. {
+            for id in 0..=u64::MAX {
                 timer.tick().await;
                 context.wait_to_emit().await;
                 let value = literal!({"connector": "metronome", "ingest_ns": nanotime(), "id": id});

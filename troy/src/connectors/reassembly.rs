@@ -4,7 +4,6 @@ use crate::format::Reassembler;
 use crate::hub::Context;
 use anyhow::anyhow;
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -16,7 +15,7 @@ pub(super) struct ReassemblyTimer<'a> {
 }
 
 impl ReassemblyTimer<'_> {
-    pub(super) async fn run(self) -> Infallible {
+    pub(super) async fn run(self) -> ! {
         loop {
             sleep(Duration::from_secs(1)).await;
             // The clock stops under back-pressure, because the missing chunks may be waiting in the socket's buffer.

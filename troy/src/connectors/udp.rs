@@ -9,7 +9,6 @@ use anyhow::{Context as _, Result, anyhow};
 use rustix::io::Errno;
 use serde::Deserialize;
 use socket2::{Domain, SockRef, Socket, Type};
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
@@ -144,7 +143,7 @@ struct DropCounter<'a> {
 }
 
 impl DropCounter<'_> {
-    async fn watch(&mut self) -> Infallible {
+    async fn watch(&mut self) -> ! {
         loop {
             sleep(DROP_POLL_INTERVAL).await;
             self.poll();

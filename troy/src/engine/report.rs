@@ -3,7 +3,6 @@
 use crate::hub::{Backlog, ConnectorStatus, Hub};
 use crate::socket::{AppSocket, DeliveryReport, Losses};
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 use tokio::time::{sleep, timeout};
@@ -37,8 +36,8 @@ impl<'a> Reporter<'a> {
 
     /// Reports while there is something to report. An unchanged report is repeated, because the worker may have
     /// restarted. A healthy flow sends nothing.
-    pub(super) async fn run(&self) -> Infallible {
-        let Some(worker) = self.worker else { return pending().await };
+    pub(super) async fn run(&self) -> ! {
+        let Some(worker) = self.worker else { pending::<!>().await };
         let mut accepted = DeliveryReport::default();
         let mut next_at = Instant::now();
         loop {

@@ -7,7 +7,6 @@ use crate::operators::DrainMode;
 use crate::socket::AppSocket;
 use anyhow::{Result, anyhow, bail};
 use std::cell::{Cell, OnceCell};
-use std::convert::Infallible;
 use std::fmt;
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -80,8 +79,8 @@ impl<'a> Shutdown<'a> {
 
     /// Polls the worker for the time until SIGKILL.
     /// A node drain or an expiring lease may leave less than the stop timeout.
-    pub(super) async fn poll_kill_deadline(&self, worker: Option<&AppSocket>) -> Infallible {
-        let Some(worker) = worker else { return pending().await };
+    pub(super) async fn poll_kill_deadline(&self, worker: Option<&AppSocket>) -> ! {
+        let Some(worker) = worker else { pending::<!>().await };
         self.hub.wait_until(|| self.hub.phase() >= Phase::Draining).await;
         loop {
             if let Ok(Some(remaining)) = worker.time_until_kill().await {

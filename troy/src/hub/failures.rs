@@ -14,7 +14,6 @@ use crate::event::{Event, EventId, Outcome, Watchers};
 use crate::log::log_line;
 use crate::prelude::*;
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tremor_common::time::nanotime;
@@ -68,7 +67,7 @@ pub(super) fn retry_delay(earlier_retries: u32) -> Duration {
 
 impl Hub {
     /// Runs forever, and handles delivery failures as they are reported.
-    pub(crate) async fn handle_failures(&self) -> Infallible {
+    pub(crate) async fn handle_failures(&self) -> ! {
         loop {
             self.activity.failures.notify.notified().await;
             self.process_failures();

@@ -12,7 +12,6 @@ use super::{Context, Delivery, Phase, Ticket};
 use anyhow::{Result, ensure};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -170,7 +169,7 @@ impl<'a> UnackedEvents<'a> {
         }
     }
 
-    async fn poll_acks(&self) -> Result<Infallible> {
+    async fn poll_acks(&self) -> Result<!> {
         loop {
             self.wait_until(|| !self.is_empty()).await;
             let start = Instant::now();

@@ -8,7 +8,6 @@ use futures_util::StreamExt as _;
 use longshore_transport::{MessageReader, MessageWriter, Stream};
 use longshore_wire::shell::{ShellInput, ShellOutput, ShellRequest};
 use longshore_wire::{Code, Failure, shorten};
-use std::convert::Infallible;
 use std::future::pending;
 use std::io;
 use std::time::Duration;
@@ -113,7 +112,7 @@ async fn relay(
     Ok(code)
 }
 
-async fn write_input(reader: &mut MessageReader<'_, ShellInput>, input: &mut Input) -> Result<Infallible, Failure> {
+async fn write_input(reader: &mut MessageReader<'_, ShellInput>, input: &mut Input) -> Result<!, Failure> {
     loop {
         let message = reader.recv().await?;
         tokio::select! {
@@ -124,7 +123,7 @@ async fn write_input(reader: &mut MessageReader<'_, ShellInput>, input: &mut Inp
 }
 
 /// Moves output to the queue. Cancel safe, because it reads only when the queue has room.
-async fn read_output(output: &mut Output, queue: mpsc::Sender<ShellOutput>) -> io::Result<Infallible> {
+async fn read_output(output: &mut Output, queue: mpsc::Sender<ShellOutput>) -> io::Result<!> {
     while let Ok(slot) = queue.reserve().await
         && let Some(message) = output.next().await
     {

@@ -238,7 +238,7 @@ async fn new_follower_catches_up_under_continuous_writes() {
     let group = leader.group.clone();
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
-        for number in 0.. {
+        for number in 0..=u64::MAX {
             let key = format!("small/{}", number % 10);
             group.propose_one(Command::Kv(super::cluster::put(&key, &number.to_string()))).await.unwrap();
             // Stay below the bandwidth of the link.

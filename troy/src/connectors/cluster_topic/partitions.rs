@@ -11,7 +11,6 @@ use longshore_api::Code;
 use longshore_api::topics::{Commit, CommitOffset, ConsumerGroup, GroupOffset, ReadProgress};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
@@ -214,7 +213,7 @@ impl<'a> Partitions<'a> {
     }
 
     /// Keeps [`Self::assignment`] up to date, also across restarts of the worker.
-    pub(super) async fn watch_assignment(&self) -> Infallible {
+    pub(super) async fn watch_assignment(&self) -> ! {
         loop {
             if let Ok(mut events) = self.socket.follow_partitions().await {
                 while let Ok(Some(event)) = events.next().await {

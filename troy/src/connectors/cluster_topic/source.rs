@@ -14,7 +14,6 @@ use longshore_api::Code;
 use longshore_api::topics::{GapReason, Record, RecordGap, RecordLine};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::future::pending;
 use std::rc::Rc;
 use tokio::sync::watch;
@@ -77,7 +76,7 @@ pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: 
 
 /// Reads this task's partitions, and reconnects after transient errors. Cancel safe: a record whose offset is not yet
 /// recorded in the ledger is read again.
-async fn read(connector: &ClusterTopic, partitions: &Partitions<'_>, has_started: &Cell<bool>) -> Result<Infallible> {
+async fn read(connector: &ClusterTopic, partitions: &Partitions<'_>, has_started: &Cell<bool>) -> Result<!> {
     let mut retry = partitions.context.retry();
     let error_context = || format!("cannot read topic '{}'", connector.topic);
     loop {
@@ -126,7 +125,7 @@ impl<'a, 'hub> Reader<'a, 'hub> {
         Ok((Self { connector, partitions, outlets, decoder: connector.format.decoder()? }, lines))
     }
 
-    async fn read_lines(&mut self, mut lines: RecordStream, retry: &mut Retry<'_>) -> Result<Infallible> {
+    async fn read_lines(&mut self, mut lines: RecordStream, retry: &mut Retry<'_>) -> Result<!> {
         loop {
             let line = lines.next().await?;
             if let RecordLine::Error { error } = &line {

@@ -12,7 +12,6 @@ use rumqttc::mqttbytes::Error;
 use rumqttc::{Codec, Connect, ConnectReturnCode, Packet};
 use rustix::net::sockopt::set_tcp_user_timeout;
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{ReadHalf, WriteHalf};
@@ -109,7 +108,7 @@ impl Connection {
     }
 
     /// Sends pings, even while earlier ones are unanswered: their responses may wait behind a large message.
-    pub(super) async fn keep_alive(&self) -> Infallible {
+    pub(super) async fn keep_alive(&self) -> ! {
         loop {
             sleep(Duration::from_secs(KEEP_ALIVE_SECONDS.into())).await;
             self.is_ping_unanswered.set(true);

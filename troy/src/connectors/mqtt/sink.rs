@@ -15,7 +15,6 @@ use crate::prelude::*;
 use anyhow::{Context as _, Result, ensure};
 use rumqttc::{Connect, Packet, Publish, QoS};
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::future::pending;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -142,7 +141,7 @@ impl Sink<'_> {
     }
 
     /// Acknowledges events by their PUBACKs, which may arrive in any order.
-    async fn receive_acks(&self, connection: &Connection, publishes: &Publishes<'_, ()>) -> Result<Infallible> {
+    async fn receive_acks(&self, connection: &Connection, publishes: &Publishes<'_, ()>) -> Result<!> {
         loop {
             if let Packet::PubAck(ack) = connection.receive().await?
                 && let Some(delivery) = publishes.take(message_id(ack.pkid, publishes.last_id()))
@@ -154,7 +153,7 @@ impl Sink<'_> {
     }
 
     /// Acknowledges QoS 0 events when the broker's host has received them.
-    async fn ack_transferred(&self, connection: &Connection, publishes: &Publishes<'_, ()>) -> Infallible {
+    async fn ack_transferred(&self, connection: &Connection, publishes: &Publishes<'_, ()>) -> ! {
         let send_queue = SendQueue::new(connection.traffic());
         loop {
             publishes.in_flight.wait_until_busy().await;
@@ -174,7 +173,7 @@ async fn write_packets(
     mut receiver: mpsc::Receiver<Packet>,
     connection: &Connection,
     publishes: &Publishes<'_, ()>,
-) -> Infallible {
+) -> ! {
     let mut packets = Vec::new();
     while receiver.recv_many(&mut packets, MAX_UNCONFIRMED).await > 0 {
         let _ = publishes.write(async { connection.send(packets.drain(..)).await.then_some(()).ok_or(()) }).await;

@@ -10,7 +10,6 @@ use crate::prelude::*;
 use anyhow::{Result, anyhow, ensure};
 use rumqttc::{Connect, Packet, PubAck, Publish, QoS, Subscribe, SubscribeFilter, SubscribeReasonCode};
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -94,7 +93,7 @@ impl Source<'_> {
     }
 
     /// Queues the received messages to be emitted.
-    async fn receive(&self, connection: &Connection, retry: &mut Retry<'_>) -> Result<Infallible> {
+    async fn receive(&self, connection: &Connection, retry: &mut Retry<'_>) -> Result<!> {
         loop {
             match connection.receive().await? {
                 Packet::SubAck(ack) => {

@@ -119,7 +119,8 @@ pub(crate) fn headers_from_value(record: Option<&Value>) -> Result<HeaderMap> {
     for (name, values) in record.and_then(Value::as_object).into_iter().flatten() {
         for value in values.as_array().map_or(std::slice::from_ref(values), Vec::as_slice) {
             let text = value.as_str().map_or_else(|| value.encode(), str::to_owned);
-            headers.append(name.parse::<HeaderName>()?, text.parse()?);
+            // As text, a value could only be ASCII.
+            headers.append(name.parse::<HeaderName>()?, text.into_bytes().try_into()?);
         }
     }
     // A Content-Length that a script copied from another message would be wrong.
@@ -134,4 +135,17 @@ pub(crate) fn reply_outlet<'a>(context: Context<'a>, origin: EventOriginUri, req
         outlet.meta.try_insert("correlation", correlation.clone_static());
     }
     outlet
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tremor_value::literal;
+
+    #[test]
+    fn header_value_may_be_any_text_but_not_a_second_line() {
+        let headers = headers_from_value(Some(&literal!({"x-site": "Köln"}))).unwrap();
+        assert_eq!(headers_to_value(&headers), literal!({"x-site": ["Köln"]}));
+        assert!(headers_from_value(Some(&literal!({"x-site": "a\r\nb: c"}))).is_err());
+    }
 }

@@ -1,6 +1,7 @@
 //! The `tls` setting of clients and servers.
 
 use anyhow::{Context as _, Result, bail};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -18,7 +19,9 @@ pub(crate) struct ServerTls {
 
 impl ServerTls {
     pub(crate) fn acceptor(&self) -> Result<TlsAcceptor> {
-        let builder = ServerConfig::builder().with_no_client_auth();
+        let builder = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth();
         Ok(Arc::new(builder.with_single_cert(load_certificates(&self.cert)?, load_private_key(&self.key)?)?).into())
     }
 }
@@ -68,7 +71,9 @@ impl ClientTls {
             Some(file) => load_certificates(file)?,
             None => rustls_native_certs::load_native_certs().certs,
         });
-        let builder = ClientConfig::builder().with_root_certificates(roots);
+        let builder = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots);
         Ok(match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => {
                 builder.with_client_auth_cert(load_certificates(cert)?, load_private_key(key)?)?
@@ -81,6 +86,11 @@ impl ClientTls {
 
 fn read_pem(file: &Path) -> Result<Vec<u8>> {
     longshore_input::read_pem(file).with_context(|| format!("cannot read {}", file.display()))
+}
+
+#[expect(deprecated, reason = "the provider with post-quantum key exchange needs aws-lc")]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {

@@ -12,7 +12,6 @@ use crate::tasks::process::lifecycle::RunOutcome;
 use crate::tasks::runtimes::compose::ProjectReport;
 use crate::tasks::runtimes::plan::{RUN_ID_VAR, RunPlan};
 use rustix::process::{Resource, Rlimit, Signal, getppid, getrlimit, set_parent_process_death_signal, setrlimit};
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write as _};
 use std::os::fd::AsFd as _;
@@ -30,7 +29,7 @@ pub(super) fn run(dir: &Path) -> io::Result<()> {
     Err(io::Error::other(outcome.message()))
 }
 
-fn exec_task(dir: &Path) -> Result<Infallible, RunOutcome> {
+fn exec_task(dir: &Path) -> Result<!, RunOutcome> {
     let not_started = |error: io::Error| RunOutcome::NotStarted { reason: error.to_string(), permanent: false };
     let mut plan: RunPlan = read_json(&dir.join(PLAN_FILE)).map_err(not_started)?;
     plan.launch.variables = RenderedEnv::from_env();

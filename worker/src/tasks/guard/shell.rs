@@ -9,7 +9,6 @@ use crate::tasks::process::launch_spec::RenderedEnv;
 use crate::tasks::runtimes::plan::{RUN_ID_VAR, RunPlan};
 use rustix::process::{Signal, ioctl_tiocsctty, setsid};
 use rustix::stdio::{stderr, stdin, stdout};
-use std::convert::Infallible;
 use std::env;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
@@ -56,7 +55,7 @@ fn launch(mut argv: impl Iterator<Item = OsString>, prepare: impl FnOnce(&mut Co
     ExitCode::from(if error.kind() == ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE })
 }
 
-fn exec(command: &mut Command, prepare: impl FnOnce(&mut Command) -> io::Result<()>) -> io::Result<Infallible> {
+fn exec(command: &mut Command, prepare: impl FnOnce(&mut Command) -> io::Result<()>) -> io::Result<!> {
     setsid()?;
     if io::stdin().is_terminal() {
         ioctl_tiocsctty(stdin())?;

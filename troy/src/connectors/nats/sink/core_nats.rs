@@ -14,7 +14,6 @@ use anyhow::Result;
 use async_nats::Subject;
 use std::cell::RefCell;
 use std::collections::{HashSet, VecDeque};
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -79,7 +78,7 @@ impl<'a> Sink<'a> {
     }
 
     /// Acknowledges the events whose messages have reached the server's host, and were not denied.
-    async fn ack_transferred(&self, retry: &mut Retry<'_>) -> Result<Infallible> {
+    async fn ack_transferred(&self, retry: &mut Retry<'_>) -> Result<!> {
         let send_queue = SendQueue::new(self.connection.traffic());
         let mut flushes = Flushes::default();
         // The server would have denied the messages up to `undenied` by now. `next_undenied` follows at `next_at`.
@@ -128,7 +127,7 @@ impl<'a> Sink<'a> {
 
     /// Reports the messages to denied subjects as refused. If a permission is revoked while the sink runs, some events
     /// may have been acknowledged already. They are retried from the history, or else counted as dropped.
-    async fn refuse_denied(&self) -> Infallible {
+    async fn refuse_denied(&self) -> ! {
         // The number of refused messages whose own denial has not arrived yet.
         let mut expected_denials: u64 = 0;
         loop {

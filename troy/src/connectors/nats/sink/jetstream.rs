@@ -16,7 +16,6 @@ use async_nats::{Message, StatusCode, Subject, Subscriber};
 use futures_util::StreamExt;
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -124,7 +123,7 @@ impl<'a> Sink<'a> {
 
     /// Reports the outcome of each message. If the stream is unavailable, it fails only after the last response,
     /// because a message that was stored in the meantime must not be resent.
-    async fn receive(&self, mut replies: Subscriber, mut on_stored: impl FnMut()) -> Result<Infallible> {
+    async fn receive(&self, mut replies: Subscriber, mut on_stored: impl FnMut()) -> Result<!> {
         let mut outage = None;
         loop {
             tokio::select! {

@@ -4,7 +4,6 @@ use crate::connectors::shared::net::WRITE_TIMEOUT;
 use crate::hub::{Context, Delivery, InFlight, SentBytes, StallTimer, Traffic};
 use anyhow::anyhow;
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -146,7 +145,7 @@ impl<'a, T: PartialEq> Publishes<'a, T> {
         }
     }
 
-    async fn refuse_overtaken(&self) -> Infallible {
+    async fn refuse_overtaken(&self) -> ! {
         let error = anyhow!("the broker has acknowledged later messages, but not this one");
         loop {
             let answered = self.newest_answered.get();

@@ -79,7 +79,7 @@ impl Auth {
                 format!("ApiKey {}", BASE64_STANDARD.encode(format!("{id}:{api_key}")))
             }
         };
-        headers.insert(AUTHORIZATION, value.parse().context("`auth` is not valid in an HTTP header")?);
+        headers.insert(AUTHORIZATION, value.into_bytes().try_into().context("`auth` is not valid in an HTTP header")?);
         Ok(())
     }
 }
