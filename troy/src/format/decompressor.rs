@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use bytes::{Buf, BytesMut};
 use flate2::{Crc, FlushDecompress};
 use std::collections::VecDeque;
-use std::io::{ErrorKind, Read};
+use std::io::{BufRead as _, ErrorKind, Read};
 use zstd::stream::raw::{InBuffer, Operation, OutBuffer};
 
 pub(super) const SNAPPY_MAGIC: &[u8] = b"\xff\x06\0\0sNaPpY";
@@ -151,9 +151,13 @@ impl Lz4 {
         if input.len() < length {
             return Ok(false);
         }
-        self.flags = Some(flags);
         self.decoder.get_mut().extend(&input.split_to(length)[..]);
-        self.decoder.read_to_end(out)?;
+        // The library reads the header together with the first block.
+        if self.flags.replace(flags).is_some() {
+            let start = out.len();
+            out.extend_from_slice(self.decoder.fill_buf()?);
+            self.decoder.consume(out.len() - start);
+        }
         Ok(word == 0)
     }
 }
