@@ -19,11 +19,10 @@ pub(crate) use explain::TlsHandshakeError;
 pub(crate) use read_ahead::ReadAhead;
 pub use server::ServerTls;
 
-use rustls::CipherSuite;
-use rustls::ConnectionCommon;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use rustls::{CipherSuite, ConnectionCommon, NamedGroup};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
@@ -64,6 +63,8 @@ fn provider() -> Arc<CryptoProvider> {
         let mut provider = rustls::crypto::ring::default_provider();
         // As in browsers, AES-128 goes first. It matches the strength of the key exchange, and is faster than AES-256.
         provider.cipher_suites.sort_by_key(|it| it.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        // P-384 takes many times the CPU time of the other groups.
+        provider.kx_groups.sort_by_key(|it| it.name() == NamedGroup::secp384r1);
         Arc::new(provider)
     });
     Arc::clone(&PROVIDER)

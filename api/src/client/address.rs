@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, pem::PemObject as _};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+use tokio_rustls::rustls::{ClientConfig, NamedGroup, RootCertStore, crypto};
 
 /// The default port of `api.listen`.
 const DEFAULT_PORT: u16 = 8138;
@@ -106,10 +106,17 @@ fn tls_config(certificates: Vec<CertificateDer<'static>>) -> io::Result<Tls> {
     if roots.is_empty() {
         return Err(io::Error::other(EmptyTrustStoreError));
     }
-    #[expect(deprecated, reason = "the provider with post-quantum key exchange needs aws-lc")]
-    let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(provider());
     let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
     Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
+}
+
+pub(super) fn provider() -> Arc<crypto::CryptoProvider> {
+    #[expect(deprecated, reason = "the provider with post-quantum key exchange needs aws-lc")]
+    let mut provider = crypto::ring::default_provider();
+    // A control node answers a key share of P-384 by asking for a faster one, which costs a round trip.
+    provider.kx_groups.sort_by_key(|group| group.name() == NamedGroup::secp384r1);
+    Arc::new(provider)
 }
 
 #[cfg(test)]
@@ -127,6 +134,11 @@ mod tests {
         {
             assert!(Address::parse(invalid).is_err(), "{invalid}");
         }
+    }
+
+    #[test]
+    fn the_first_key_share_is_one_that_control_nodes_prefer() {
+        assert_eq!(provider().kx_groups[0].name(), NamedGroup::X25519);
     }
 
     #[test]

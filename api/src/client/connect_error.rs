@@ -116,6 +116,7 @@ fn is_ca_used_as_end_entity(error: &OtherError) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::address::provider;
     use rustls::client::WebPkiServerVerifier;
     use rustls::client::danger::ServerCertVerifier as _;
     use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject as _};
@@ -152,11 +153,6 @@ J/q4SOfe9MBK8YaU7q6OsAHEkDGJAiAvjIHGrFfIKQqyXsDI/U5OQwbKca9UEMKW
 II30/vHJaA==
 -----END CERTIFICATE-----
 ";
-
-    #[expect(deprecated, reason = "the provider with post-quantum key exchange needs aws-lc")]
-    fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-        Arc::new(rustls::crypto::ring::default_provider())
-    }
 
     /// Verifies the `presented` certificate against the `trusted` one, and returns the kind of the resulting error.
     fn verify(trusted: &str, presented: &str, host: &str, unix_time: u64) -> ConnectErrorKind {

@@ -4,15 +4,17 @@ use super::{ReadAhead, TlsError, certificate, explain, exporter, key, provider, 
 use crate::files::{FileWatcher, Reload};
 use crate::link::Io;
 use longshore_util::atomic_file;
-use rustls::ServerConfig;
+use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
+use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::Ticketer;
 use rustls::pki_types::PrivatePkcs8KeyDer;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::{Acceptor, ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use rustls::{NamedGroup, ServerConfig};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 
 /// File name of a node's self-signed certificate, which peers can pin.
 const CERT_FILE_NAME: &str = "tls.crt";
@@ -22,7 +24,10 @@ const KEY_FILE_NAME: &str = "tls.key";
 /// TLS for incoming connections. Clones share the certificate, which [`Self::reload`] replaces.
 #[derive(Clone)]
 pub struct ServerTls {
+    /// Lacks the slow group P-384, which rustls would choose for every client that supports it.
     config: Arc<ServerConfig>,
+    /// For a client that supports none of the groups in `config`.
+    fallback: Arc<ServerConfig>,
     /// Holds the certificate that new connections receive.
     current: Arc<CertResolver>,
     /// The files to reload from, or `None` for a certificate that exists only in memory.
@@ -100,32 +105,25 @@ impl ServerTls {
         {
             return Self::from_files(cert, key);
         }
-        let generated = rcgen::generate_simple_self_signed(names)?;
+        // The library's default, P-384, signs many times more slowly.
+        let signing_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let generated = CertificateParams::new(names)?.self_signed(&signing_key)?;
         if let Some((cert, key)) = &paths {
             // Write the key first, so that a crash never leaves a certificate without its key.
-            write_atomically(key, generated.signing_key.serialize_pem().as_bytes(), 0o600)?;
-            write_atomically(cert, generated.cert.pem().as_bytes(), 0o644)?;
+            write_atomically(key, signing_key.serialize_pem().as_bytes(), 0o600)?;
+            write_atomically(cert, generated.pem().as_bytes(), 0o644)?;
             return Self::from_files(cert, key);
         }
-        let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
-        Self::new(CertifiedKey::from_der(vec![generated.cert.der().clone()], key.into(), &provider())?)
+        let key = PrivatePkcs8KeyDer::from(signing_key.serialize_der());
+        Self::new(CertifiedKey::from_der(vec![generated.der().clone()], key.into(), &provider())?)
     }
 
     fn new(certificate: CertifiedKey) -> Result<Self, TlsError> {
         let current = Arc::new(CertResolver(RwLock::new(Arc::new(certificate))));
-        let resolver: Arc<dyn ResolvesServerCert> = Arc::<CertResolver>::clone(&current);
-        let mut config = ServerConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_cert_resolver(resolver);
-        // In TLS 1.2, the exporter is unique per connection only with the extended master secret (RFC 9266 §4.2).
-        config.require_ems = true;
-        // Session tickets avoid the cost of signatures when a whole fleet reconnects. They are stateless, so nothing is
-        // stored per worker, and each connection still gets a fresh exporter. The ticket keys stay in memory, because
-        // keys stolen from a disk could decrypt recorded TLS 1.2 connections.
-        config.ticketer = Ticketer::new()?;
-        config.send_tls13_tickets = 1;
-        Ok(Self { config: Arc::new(config), current, source: None })
+        let mut fast = Arc::unwrap_or_clone(provider());
+        fast.kx_groups.retain(|it| it.name() != NamedGroup::secp384r1);
+        let (config, fallback) = (server_config(fast.into(), &current)?, server_config(provider(), &current)?);
+        Ok(Self { config, fallback, current, source: None })
     }
 
     /// Reloads the files for new connections, and returns whether it did. Does blocking IO.
@@ -176,8 +174,12 @@ impl ServerTls {
 
     /// Runs the server side of the TLS handshake. Returns the stream and its exporter.
     pub(crate) async fn accept(&self, stream: Box<dyn Io>) -> std::io::Result<(Box<dyn Io>, [u8; 32])> {
-        let acceptor = TlsAcceptor::from(Arc::clone(&self.config));
-        let stream = acceptor.accept(ReadAhead::new(stream)).await.map_err(explain::explain_accept_error)?;
+        let acceptor = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(stream));
+        let start = acceptor.await.map_err(explain::explain_accept_error)?;
+        let offered = start.client_hello().named_groups().unwrap_or_default();
+        let is_fast = self.config.crypto_provider().kx_groups.iter().any(|it| offered.contains(&it.name()));
+        let config = Arc::clone(if is_fast { &self.config } else { &self.fallback });
+        let stream = start.into_stream(config).await.map_err(explain::explain_accept_error)?;
         let exporter = exporter(stream.get_ref().1)?;
         Ok((Box::new(stream), exporter))
     }
@@ -187,6 +189,22 @@ impl fmt::Debug for ServerTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("ServerTls(..)")
     }
+}
+
+fn server_config(provider: Arc<CryptoProvider>, current: &Arc<CertResolver>) -> Result<Arc<ServerConfig>, TlsError> {
+    let resolver: Arc<dyn ResolvesServerCert> = Arc::<CertResolver>::clone(current);
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_cert_resolver(resolver);
+    // In TLS 1.2, the exporter is unique per connection only with the extended master secret (RFC 9266 §4.2).
+    config.require_ems = true;
+    // Session tickets avoid the cost of signatures when a whole fleet reconnects. They are stateless, so nothing is
+    // stored per worker, and each connection still gets a fresh exporter. The ticket keys stay in memory, because
+    // keys stolen from a disk could decrypt recorded TLS 1.2 connections.
+    config.ticketer = Ticketer::new()?;
+    config.send_tls13_tickets = 1;
+    Ok(Arc::new(config))
 }
 
 /// Writes a file atomically, with the given permissions.

@@ -30,6 +30,7 @@ mod handshake_messages;
 mod harness;
 mod hostile;
 mod inbox;
+mod key_exchange;
 mod link;
 mod middle;
 mod proxy;

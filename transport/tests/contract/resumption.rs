@@ -103,7 +103,7 @@ async fn a_listener_resumes_tls_with_a_new_exporter() {
 
 /// Accepts every certificate.
 #[derive(Debug)]
-struct AcceptAnyCert;
+pub(crate) struct AcceptAnyCert;
 
 impl rustls::client::danger::ServerCertVerifier for AcceptAnyCert {
     fn verify_server_cert(

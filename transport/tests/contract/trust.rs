@@ -158,7 +158,9 @@ async fn dial_bare(config: rustls::ServerConfig) -> (Result<Link, DialError>, Op
 
 #[expect(deprecated, reason = "the provider with post-quantum key exchange needs aws-lc")]
 pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    // With one group, no handshake needs a second round trip.
+    let kx_groups = vec![rustls::crypto::ring::kx_group::X25519];
+    Arc::new(rustls::crypto::CryptoProvider { kx_groups, ..rustls::crypto::ring::default_provider() })
 }
 
 #[tokio::test]
