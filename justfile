@@ -23,6 +23,7 @@ test-all: && second-tier
 [private]
 second-tier: binaries
     {{test}} --no-fail-fast {{second_tier}}
+    LONGSHORE_SIMULATION_SEEDS=0..200 {{test}} --quiet --lib tasks::simulation::invariants
 
 # Runs the end-to-end tests of both tiers whose names match. Takes the options of the test harness, such as --ignored.
 e2e *filters: binaries

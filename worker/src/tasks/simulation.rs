@@ -58,7 +58,8 @@ use world::World;
 
 /// The environment variable that selects the seeds, as `FROM..TO`.
 const SEEDS_VAR: &str = "LONGSHORE_SIMULATION_SEEDS";
-const DEFAULT_SEEDS: Range<u64> = 0..200;
+/// The seeds of the first tier. The second tier runs more.
+const DEFAULT_SEEDS: Range<u64> = 0..40;
 /// The test ends early once this many seeds have failed.
 const MAX_FAILED_SEEDS: usize = 20;
 /// The number of simulated workers in most runs, and in the others.
