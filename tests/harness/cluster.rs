@@ -2,14 +2,18 @@
 
 use crate::harness::dns::Dns;
 use crate::harness::process::{BINARY, Cli, Process, TaskReaper, wait_for};
+use longshore_wire::NodeId;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::fs::DirBuilder;
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use tempfile::TempDir;
+use ulid::Ulid;
 
 /// The port of every control node's WSS listener. Each node has its own IP address.
 pub(crate) const WSS_PORT: u16 = 8143;
@@ -100,7 +104,21 @@ impl Cluster {
 
     /// Starts three control nodes and the workers, and waits until every worker is ready.
     pub(crate) fn start(workers: usize, reachability: Reachability) -> Self {
-        Self::prepare(workers, reachability).start_all()
+        let cluster = Self::prepare(workers, reachability);
+        cluster.assign_distinct_slots();
+        cluster.start_all()
+    }
+
+    /// Gives each worker an id with its own slot of the ring. Workers that share a slot always have the same owner, so
+    /// three random ids would fail [`Self::wait_spread`] in one run of 340.
+    fn assign_distinct_slots(&self) {
+        let mut slots = BTreeSet::new();
+        let ids = std::iter::repeat_with(|| NodeId::from(Ulid::generate())).filter(|id| slots.insert(id.slot().0));
+        for (worker, id) in self.workers.iter().zip(ids) {
+            let data_dir = self.dir.path().join(&worker.name);
+            DirBuilder::new().mode(0o700).create(&data_dir).unwrap();
+            std::fs::write(data_dir.join("node-id"), format!("{id}\n")).unwrap();
+        }
     }
 
     /// Like [`Self::start`], with one control node. Use this unless the subject needs three.
