@@ -229,7 +229,7 @@ impl ControlNode {
         self.lifecycle.stopped().await
     }
 
-    /// Leaves the cluster permanently, which frees this node's short id and its vote. Takes up to about 30 seconds,
+    /// Leaves the cluster permanently, which frees this node's short id and its vote. Takes up to about 45 seconds,
     /// plus the time to copy archives that other nodes lack.
     /// Call [`ControlNode::stop`] afterwards. A later start with the same data directory joins the cluster again.
     ///

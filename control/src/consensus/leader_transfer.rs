@@ -8,7 +8,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::VoteRequest;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Timeout for the successor's election: a few messages and two fsyncs, with a margin for a busy disk.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -18,6 +18,19 @@ impl Group {
     /// there is no successor, the other nodes hold an election once this node is gone.
     pub(crate) async fn transfer_leadership(&self, max_wait: Duration) {
         self.transfer_leadership_among(|_| true, max_wait).await;
+    }
+
+    /// Transfers leadership until another node leads, for about `limit`, and returns whether one does. A transfer that
+    /// takes too long ends in an election, which this node may win again.
+    pub(crate) async fn resign(&self, limit: Duration) -> bool {
+        let deadline = Instant::now() + limit;
+        while Instant::now() < deadline {
+            self.transfer_leadership(TRANSFER_TIMEOUT).await;
+            if self.wait_for_other_leader(TRANSFER_TIMEOUT).await {
+                return true;
+            }
+        }
+        false
     }
 
     /// Like [`Group::transfer_leadership`], but the successor must be one of `candidates`.
@@ -33,20 +46,25 @@ impl Group {
 
     /// Transfers leadership, or steps down if the successor does not take over.
     pub(super) async fn hand_over_to(&self, successor: NodeId, max_wait: Duration) {
-        let me = self.engine().node;
         let term = self.status().term;
-        let mut leadership = self.leadership();
         if let Err(fatal) = self.engine().raft.trigger().transfer_leader(successor).await {
             tracing::debug!(%fatal, "failed to transfer leadership");
             return;
         }
-        let transferred = leadership.wait_for(|current| current.leader.is_some_and(|leader| leader != me));
-        if timeout(max_wait.min(TRANSFER_TIMEOUT), transferred).await.is_ok() {
+        if self.wait_for_other_leader(max_wait.min(TRANSFER_TIMEOUT)).await {
             tracing::info!(%successor, "the leadership was transferred");
             return;
         }
         tracing::warn!(%successor, "the new leader did not take over in time; the voters will elect one");
         self.step_down(term, successor).await;
+    }
+
+    /// Waits at most `limit` until another node leads, and returns whether that happened.
+    async fn wait_for_other_leader(&self, limit: Duration) -> bool {
+        let me = self.engine().node;
+        let mut leadership = self.leadership();
+        let other_leader = leadership.wait_for(|current| current.leader.is_some_and(|leader| leader != me));
+        timeout(limit, other_leader).await.is_ok()
     }
 
     /// Ends this node's leadership of `term`. After a failed transfer, openraft refuses writes until the next election,

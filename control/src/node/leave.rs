@@ -65,12 +65,9 @@ async fn leave(departure: &Departure) -> Result<(), Failure> {
         Failure::new(failure.code, format!("cannot leave the cluster: {}; try again later", failure.message))
     })?;
     handover.run(LEAVE_TIMEOUT / 3).await;
-    let was_leader = group.status().is_leader;
-    group.transfer_leadership(LEAVE_TIMEOUT / 4).await;
-    // After a failed transfer there is no leader, and this node may be elected again.
-    if group.status().leader.map_or(was_leader, |leader| leader == *me) {
-        let reason = "cannot leave the cluster: this node is the leader of the Raft group, and no other voter took \
-                   over; try again when `longshore cluster status` shows a voter without lag";
+    if !group.resign(LEAVE_TIMEOUT * 2 / 3).await {
+        let reason = "cannot leave the cluster: no other voter has become the leader of the Raft group; try again \
+                   when `longshore cluster status` shows a voter without lag";
         return Err(Failure::new(Code::Unavailable, reason));
     }
     match group.propose_one(Command::RemoveNode { node: *me }).await {

@@ -97,6 +97,42 @@ fn a_leave_and_a_crash_are_reported() {
 }
 
 #[test]
+fn a_leader_leaves_although_its_successor_is_slow() {
+    let mut group = ControlGroup::start(3, "[control]\non_stop = \"leave\"\n");
+    let leader = wait_for("a leader", || group.leader(0));
+    let before = group.live_member(leader, leader).unwrap();
+    let [first, second] = [(leader + 1) % 3, (leader + 2) % 3];
+    let leaver = &group.nodes[leader];
+    let start = leaver.log().len();
+    let wait_logged = |what: &str, matches: &dyn Fn(&str) -> bool| {
+        wait_for(what, || {
+            let log = leaver.log().split_off(start);
+            if log.lines().any(matches) { Ok(()) } else { Err(log) }
+        });
+    };
+    // After an election on a busy machine, the node leaves as a follower, without a transfer.
+    let is_past_transfer = |line: &str| line.contains("successor=") || line.contains("has left the cluster");
+    // The leader announces its departure and gives up its workers, while it waits a second for the first follower.
+    group.nodes[first].suspend();
+    leaver.signal(Signal::TERM);
+    wait_logged("the departure", &|line| {
+        is_past_transfer(line) || (line.contains("rebalancing workers") && !line.contains(&leaver.name))
+    });
+    group.nodes[second].suspend();
+    // The transfer times out, unless this thread was too slow to prevent it.
+    wait_logged("the end of the transfer", &is_past_transfer);
+    for follower in [first, second] {
+        group.nodes[follower].signal(Signal::CONT);
+    }
+
+    assert!(group.nodes[leader].wait_exit().success());
+    wait_for("the removal of the former leader", || match group.members(second)? {
+        members if members.iter().all(|member| member["id"] != before["id"]) => Ok(()),
+        members => Err(format!("{members:#?}")),
+    });
+}
+
+#[test]
 fn the_last_voter_cannot_leave() {
     let mut group = ControlGroup::start(2, "");
     group.cli(0).text(&["kv", "put", "kept", "value"]);
