@@ -13,8 +13,6 @@ use std::pin::Pin;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Maximum length of a CNAME chain. A longer one is treated as a loop.
-const MAX_ALIASES: usize = 8;
 /// The default for [`ResolverOptions::timeout`].
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -157,31 +155,20 @@ fn address(server: &NameServerConfig) -> SocketAddr {
 /// although the next might answer.
 async fn query_server(
     server: NameServerConfig,
-    mut name: Name,
+    name: Name,
     kind: RecordType,
     wait: Duration,
 ) -> Result<Answer, NetError> {
     let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
     let mut builder = Resolver::builder_with_config(config, TokioRuntimeProvider::default());
     builder.options_mut().timeout = wait;
-    let resolver = builder.build()?;
-    let mut answer = lookup(&resolver, &name, kind).await?;
-    // hickory 0.26 does not find SRV records behind an alias, so follow the alias here.
-    while kind == RecordType::SRV && answer.records.is_empty() && answer.aliases.len() < MAX_ALIASES {
-        let alias = lookup(&resolver, &name, RecordType::CNAME).await?;
-        let Some(RData::CNAME(target)) = alias.records.first() else { break };
-        name = target.0.clone();
-        let mut aliases = answer.aliases;
-        aliases.push(to_hostname(&name));
-        answer = Answer { aliases, ..lookup(&resolver, &name, kind).await? };
-    }
-    Ok(answer)
+    lookup(&builder.build()?, name, kind).await
 }
 
 /// Looks up the records of type `kind` for `name`, and converts the response to an `Answer`.
-async fn lookup(resolver: &TokioResolver, name: &Name, kind: RecordType) -> Result<Answer, NetError> {
+async fn lookup(resolver: &TokioResolver, name: Name, kind: RecordType) -> Result<Answer, NetError> {
     let seconds = |ttl: u32| Duration::from_secs(ttl.into());
-    let response = match resolver.lookup(name.clone(), kind).await {
+    let response = match resolver.lookup(name, kind).await {
         Err(NetError::Dns(DnsError::NoRecordsFound(no_records))) => {
             let is_nxdomain = no_records.response_code == ResponseCode::NXDomain;
             let missing = if is_nxdomain { "no such name" } else { "no such record" };
