@@ -37,6 +37,9 @@ mod workers;
 use anyhow::Context as _;
 use args::{Args, Command};
 use clap::Parser as _;
+// Only tests/quick.rs uses it, and cargo overlooks that target when it warns of unused dependencies.
+#[cfg(test)]
+use longshore_testkit as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
