@@ -319,9 +319,14 @@ impl ChaosCluster {
         if description.contains("flow release") {
             self.attempt(&["flow", "release", app]);
         }
-        // A task that has changed since a restored snapshot is kept until an operator names a version.
+        // A task that has changed since a restored snapshot is kept until an operator names a version. If its worker was
+        // removed and has joined again, the problem is the worker's.
         let problems = self.cli.get("/v1/problems")?;
-        let is_kept = |problem: &serde_json::Value| problem["kind"] == "rollout_stalled" && problem["name"] == app;
+        let is_kept = |problem: &serde_json::Value| match problem["kind"].as_str() {
+            Some("rollout_stalled") => problem["name"] == app,
+            Some("task_unplaced") => problem["detail"].as_str().is_some_and(|it| it.contains(&format!("task {app}-"))),
+            _ => false,
+        };
         // A new task does not start the snapshot's version on newer data.
         if problems["problems"].as_array().unwrap().iter().any(is_kept) || description.contains("has run on its data") {
             self.attempt(&["app", "deploy", &self.path(app), "--upgrade", "--detach"]);
