@@ -64,22 +64,46 @@ async fn leave(departure: &Departure) -> Result<(), Failure> {
     hand_over_data(departure).await.map_err(|failure| {
         Failure::new(failure.code, format!("cannot leave the cluster: {}; try again later", failure.message))
     })?;
+    check_remaining_quorum(handover)?;
     handover.run(LEAVE_TIMEOUT / 3).await;
     if !group.resign(LEAVE_TIMEOUT * 2 / 3).await {
         let reason = "cannot leave the cluster: no other voter has become the leader of the Raft group; try again \
                    when `longshore cluster status` shows a voter without lag";
         return Err(Failure::new(Code::Unavailable, reason));
     }
-    match group.propose_one(Command::RemoveNode { node: *me }).await {
-        Err(failure) if failure.code != Code::NotFound => return Err(failure),
-        _ => tracing::info!(node = %me, "this node has left the cluster; its short id can be reused"),
+    if let Err(failure) = group.propose_one(Command::RemoveNode { node: *me }).await
+        && failure.code != Code::NotFound
+    {
+        return Err(failure);
     }
+    // The leader demotes no voter that the others need. If this node keeps running, it registers again by itself.
     if !group.wait_until_not_voter(LEAVE_TIMEOUT).await {
-        tracing::warn!(
-            "this node is still a Raft voter after leaving; the other nodes will count it as a failed voter"
-        );
+        let reason = "cannot leave the cluster: this node is still a voter, and the others may need it for a quorum; \
+                   see `longshore cluster status`";
+        return Err(Failure::unknown(Code::Unavailable, reason));
     }
+    tracing::info!(node = %me, "this node has left the cluster; its short id can be reused");
     Ok(())
+}
+
+/// Checks that a majority of the remaining voters is alive. A learner can take this node's place.
+fn check_remaining_quorum(WorkerHandover { me, group, .. }: &WorkerHandover) -> Result<(), Failure> {
+    let (state, status) = (group.state(), group.status());
+    let others = || state.nodes().controls().filter(|node| node.id != *me);
+    let successor = others().find(|node| node.alive && status.learners.contains(&node.id));
+    let remaining = others().filter(|node| status.voters.contains(&node.id)).chain(successor);
+    let (alive, down): (Vec<_>, Vec<_>) = remaining.partition(|node| node.alive);
+    match down.first() {
+        Some(node) if status.voters.contains(me) && alive.len() <= down.len() => {
+            let reason = format!(
+                "cannot leave the cluster: the remaining voters would have no quorum, because {name} is down; start \
+                 it first, or remove it (`longshore node remove {name}`)",
+                name = node.name
+            );
+            Err(Failure::new(Code::Conflict, reason))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Makes sure that the remaining voters have every archive and secret key that this node has.

@@ -161,6 +161,41 @@ fn the_last_voter_cannot_leave() {
     });
 }
 
+#[test]
+fn a_voter_cannot_leave_until_a_dead_one_is_removed() {
+    let mut group = ControlGroup::start(3, "");
+    let leaver = wait_for("a leader", || group.leader(0));
+    let [dead, survivor] = [(leaver + 1) % 3, (leaver + 2) % 3];
+    group.nodes[dead].kill();
+    let dead_name = group.nodes[dead].name.clone();
+    wait_for("the node to be reported as down", || {
+        let members = group.members(leaver)?;
+        let is_down = members.iter().any(|member| member["name"] == dead_name && member["alive"] == false);
+        if is_down { Ok(()) } else { Err(format!("{members:#?}")) }
+    });
+    let rejected = group.cli(leaver).run(&["cluster", "leave"]);
+    assert_eq!(rejected.status.code(), Some(4), "{}", stderr(&rejected));
+    assert!(stderr(&rejected).contains(&format!("node remove {dead_name}")), "{}", stderr(&rejected));
+
+    group.cli(leaver).text(&["node", "remove", &dead_name]);
+    group.cli(leaver).text(&["cluster", "leave"]);
+    assert!(group.nodes[leaver].wait_exit().success());
+    group.cli(survivor).text(&["kv", "put", "key", "value"]);
+}
+
+/// A node that has lost power counts as alive until its sessions time out.
+#[test]
+fn a_voter_stays_a_member_if_another_one_is_silent() {
+    let group = ControlGroup::start(3, "[timers]\nsession_lost_after = \"10m\"\n");
+    let leaver = wait_for("a leader", || group.leader(0));
+    let [silent, survivor] = [(leaver + 1) % 3, (leaver + 2) % 3];
+    group.nodes[silent].suspend();
+    let failed = group.cli(leaver).run(&["cluster", "leave"]);
+    assert!(!failed.status.success() && stderr(&failed).contains("still a voter"), "{}", stderr(&failed));
+    group.cli(survivor).text(&["kv", "put", "key", "value"]);
+    group.wait_joined(leaver, survivor, seconds(60));
+}
+
 /// A node that was removed while it was down or suspended requests to join again.
 #[test]
 fn a_removed_node_can_join_again() {
