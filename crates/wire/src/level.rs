@@ -84,8 +84,10 @@ pub const LONG_LIFE: u32 = SITE_DIRS;
 pub const EXPLAINED_ENDS: u32 = SITE_DIRS;
 /// The feature level from which the text of a rollout's events names a version instead of a specification's number.
 pub const NAMED_TARGETS: u32 = SITE_DIRS;
+/// The feature level from which the defaults protect a task's data, a worker's identity and a version's images.
+pub const SAFE_DEFAULTS: u32 = 14;
 /// The highest level that this build supports.
-pub const CURRENT: u32 = SITE_DIRS;
+pub const CURRENT: u32 = SAFE_DEFAULTS;
 
 /// The key with which an operator pins the cluster's feature level: the level does not rise while the key exists. It is
 /// an ordinary key so that every release can store it.
