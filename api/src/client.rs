@@ -16,10 +16,11 @@ pub use connect_error::{ConnectError, ConnectErrorKind};
 pub use decode::Event;
 pub use response::Response;
 
-use crate::{Code, Error, ErrorKind, Outcome, Route, header};
+use crate::{Code, Consents, Error, ErrorKind, Outcome, Refusal, Route, header};
 use address::Address;
 use call::Request;
 use connection::Pool;
+use futures_util::future::BoxFuture;
 use http::HeaderValue;
 use response::Incoming;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -34,12 +35,17 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// outcomes of writes for only about 5 s.
 const MAX_INDEX_AGE: Duration = Duration::from_secs(1);
 
+/// Asks whether a refused request should be repeated with consent.
+pub type Confirm = fn(Refusal) -> BoxFuture<'static, bool>;
+
 /// A client for the API or an app socket. Clones share a connection pool. Requires a Tokio runtime.
 #[derive(Debug, Clone)]
 pub struct Client {
     pool: Arc<Pool>,
     token: Option<HeaderValue>,
     timeout: Duration,
+    consents: Consents,
+    confirm: Option<Confirm>,
     /// A recent log index and the time at which it was received.
     recent_index: Arc<Mutex<Option<(u64, Instant)>>>,
 }
@@ -92,6 +98,8 @@ impl Client {
             pool: Arc::new(Pool::new(addresses, None)),
             token: None,
             timeout: DEFAULT_TIMEOUT,
+            consents: Consents::default(),
+            confirm: None,
             recent_index: Arc::default(),
         }
     }
@@ -126,6 +134,24 @@ impl Client {
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// Returns a client whose requests carry these consents.
+    #[must_use]
+    pub fn with_consents(&self, consents: Consents) -> Self {
+        Self { consents, ..self.clone() }
+    }
+
+    /// Returns the consents that each request carries.
+    pub fn consents(&self) -> Consents {
+        self.consents
+    }
+
+    /// Returns a client that asks `confirm` about a refusal, and repeats the request if it agrees. An upload cannot be
+    /// repeated.
+    #[must_use]
+    pub fn with_confirmation(&self, confirm: Confirm) -> Self {
+        Self { confirm: Some(confirm), ..self.clone() }
     }
 
     /// Returns the address of the most recent connection, or the first address if there has been none.
@@ -189,14 +215,30 @@ impl Client {
         connection::send_once(self, request, start).await
     }
 
-    /// Sends a request. A deduplicated write is retried until the timeout, always with the same id.
+    /// Sends a request, and repeats it with each consent that is confirmed.
     async fn send(&self, mut request: Request) -> Result<Incoming, Error> {
+        let is_repeatable = !request.is_upload();
+        request.consents = self.consents;
+        loop {
+            let result = self.send_with_retries(&mut request).await;
+            let refusal = result.as_ref().err().and_then(Error::refusal);
+            let (Some(refusal), Some(confirm), true) = (refusal, self.confirm, is_repeatable) else { return result };
+            let consents = request.consents.accepting(refusal.dangers());
+            if consents == request.consents || !confirm(refusal.clone()).await {
+                return result;
+            }
+            request.consents = consents;
+        }
+    }
+
+    /// Sends a request. A deduplicated write is retried until the timeout, always with the same id.
+    async fn send_with_retries(&self, request: &mut Request) -> Result<Incoming, Error> {
         let start = Instant::now();
         if request.method.is_safe() {
-            return self.read(&mut request, start).await;
+            return self.read(request, start).await;
         }
         if !request.dedup {
-            return connection::send_once(self, &mut request, start).await;
+            return connection::send_once(self, request, start).await;
         }
         if !request.headers.contains_key(header::REQUEST_ID) {
             request.set_id(&self.new_request_id(start).await?)?;
@@ -204,7 +246,7 @@ impl Client {
         let mut outcome = Outcome::NotDone;
         loop {
             let attempt = async {
-                let mut response = connection::send_once(self, &mut request, start).await?;
+                let mut response = connection::send_once(self, request, start).await?;
                 response.buffer().await?;
                 self.record_index(&response);
                 Ok(response)

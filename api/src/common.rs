@@ -11,6 +11,8 @@ pub mod header {
     pub const REQUEST_ID: &str = "x-longshore-request-id";
     /// The request header that carries a log index from before the first attempt of a write, for deduplication.
     pub const SINCE: &str = "x-longshore-since";
+    /// The request header that lists the kinds of danger that the caller accepts.
+    pub const CONSENT: &str = "x-longshore-consent";
     /// The response header that carries the `after` parameter for the next page of a list.
     pub const NEXT: &str = "x-longshore-next";
 }

@@ -1,6 +1,6 @@
 //! Errors: the server's problem document, and the client's error.
 
-use crate::{ConnectError, legacy};
+use crate::{ConnectError, Danger, Refusal, legacy};
 use http::HeaderMap;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -101,6 +101,10 @@ responses! {
         /// Whether the request took effect.
         #[serde(default)]
         pub outcome: Outcome,
+        /// Why the request was refused. It is carried out if it is repeated with the `consent` of each danger in the
+        /// header `X-Longshore-Consent`.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub dangers: Vec<Danger>,
     }
 }
 
@@ -130,6 +134,7 @@ pub struct Error {
     pub(crate) outcome: Outcome,
     message: String,
     reason: Option<ProblemReason>,
+    refusal: Option<Refusal>,
     /// Details of the failure, such as the HTTP status or the error for each address.
     cause: Cause,
 }
@@ -173,6 +178,11 @@ impl Error {
     /// A more specific cause than [`Self::code`], if the server sent one.
     pub fn reason(&self) -> Option<ProblemReason> {
         self.reason
+    }
+
+    /// The dangers for which the server has refused the request, if that is why it failed.
+    pub fn refusal(&self) -> Option<&Refusal> {
+        self.refusal.as_ref()
     }
 
     /// The HTTP status, if the server responded with an error status.
@@ -222,7 +232,8 @@ impl Error {
             ErrorKind::Timeout => Code::Timeout,
             ErrorKind::Protocol | ErrorKind::Api => Code::Other,
         };
-        Self { kind, code, outcome: Outcome::NotDone, message: message.into(), reason: None, cause: Cause::Unspecified }
+        let (outcome, cause) = (Outcome::NotDone, Cause::Unspecified);
+        Self { kind, code, outcome, message: message.into(), reason: None, refusal: None, cause }
     }
 
     pub(crate) fn connect(errors: Vec<ConnectError>) -> Self {
@@ -264,7 +275,8 @@ impl From<Problem> for Error {
             None if legacy::is_key_not_found(&problem) => Some(ProblemReason::KeyNotFound),
             reason => reason,
         };
-        Self { code: problem.code, outcome: problem.outcome, reason, ..Self::new(ErrorKind::Api, problem.detail) }
+        let refusal = (!problem.dangers.is_empty()).then_some(Refusal { dangers: problem.dangers });
+        Self { code: problem.code, outcome: problem.outcome, reason, refusal, ..Self::new(ErrorKind::Api, problem.detail) }
     }
 }
 

@@ -53,11 +53,13 @@ pub mod webhooks;
 
 mod client;
 mod common;
+mod consent;
 mod error;
 
 pub use bytes::Bytes;
-pub use client::{Call, Client, ConnectError, ConnectErrorKind, Event, RequestId, Response};
+pub use client::{Call, Client, Confirm, ConnectError, ConnectErrorKind, Event, RequestId, Response};
 pub use common::{Consistency, Empty, ReadQuery, RunningVersion, Summary, header};
+pub use consent::{Consent, Consents, Danger, Refusal};
 pub use error::{Code, Error, ErrorKind, Outcome, Problem, ProblemReason};
 pub use route::{Access, Events, Json, Lines, Raw, Route, Upload};
 

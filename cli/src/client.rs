@@ -20,7 +20,7 @@ pub(crate) const DEFAULT_ADDRESS: &str = "http://127.0.0.1:8138";
 pub fn control_client(globals: &Globals) -> LocalBoxFuture<'_, anyhow::Result<Client>> {
     Box::pin(async move {
         let (client, saved_token) = resolve_target(globals).await?;
-        let client = client.with_timeout(globals.timeout);
+        let client = client.with_timeout(globals.timeout).with_confirmation(output::accept_dangers);
         let token = match &globals.token_file {
             Some(path) => {
                 let token = read_token(path)?;

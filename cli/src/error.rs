@@ -142,6 +142,12 @@ impl From<Failure> for CliError {
     }
 }
 
+impl From<&api::Refusal> for CliError {
+    fn from(refusal: &api::Refusal) -> Self {
+        Self::new(Exit::Conflict, refusal.to_string())
+    }
+}
+
 impl From<api::Error> for CliError {
     fn from(error: api::Error) -> Self {
         let outcome = match error.outcome() {
@@ -160,6 +166,7 @@ pub fn explain(error: &api::Error) -> String {
     // A TLS server responds to plain HTTP with an alert, which is not valid HTTP.
     let tls_hint = "if the API uses TLS, write https:// instead of http://. Its port is normally 8138";
     match error.kind() {
+        _ if let Some(refusal) = error.refusal() => CliError::from(refusal).to_string(),
         ErrorKind::Connect if let Some(text) = certificate::explain(error.connect_errors()) => text,
         ErrorKind::Connect
             if error.connect_errors().iter().any(|attempt| attempt.kind == ConnectErrorKind::NotHttp) =>

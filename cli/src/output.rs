@@ -17,7 +17,7 @@ pub(crate) use fields::print_fields;
 pub(crate) use file::OutputFile;
 pub(crate) use lines::PartialLines;
 pub(crate) use progress::{Progress, bar as progress_bar};
-pub use prompt::{confirm, is_interactive};
+pub use prompt::{accept_dangers, confirm, is_interactive};
 pub use stdio::stdin;
 pub(crate) use stdio::{async_stdin, read_async, stderr, stdio, stdout, write_async};
 pub use table::{Table, cell};

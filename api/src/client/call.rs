@@ -3,7 +3,7 @@
 use super::response::Incoming;
 use super::{Client, RequestId, Response};
 use crate::route::Spec;
-use crate::{Error, Json, Raw, Upload, header};
+use crate::{Consents, Error, Json, Raw, Upload, header};
 use bytes::{Bytes, BytesMut};
 use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
@@ -225,6 +225,7 @@ pub(super) struct Request {
     pub(super) headers: HeaderMap,
     /// Whether the server deduplicates this write by request id, which makes retries safe.
     pub(super) dedup: bool,
+    pub(super) consents: Consents,
     /// The buffered request body.
     bytes: Bytes,
     /// A streaming body that replaces `bytes`; it can be sent only once.
@@ -268,6 +269,9 @@ impl Request {
         headers.reserve(self.headers.len() + ADDED_HEADERS);
         for (name, value) in &self.headers {
             headers.append(name, value.clone());
+        }
+        if self.consents != Consents::default() {
+            headers.insert(header::CONSENT, self.consents.to_string().try_into().map_err(Error::usage)?);
         }
         Ok(request)
     }

@@ -40,6 +40,9 @@ responses! {
         /// A sentence for each stored rollout option that does not apply to the change, and for data that it leaves behind.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub warnings: Vec<String>,
+        /// The dangers for which the change is refused, unless its request accepts them.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub dangers: Vec<crate::Danger>,
     }
 
     /// A secret whose value a change replaces.

@@ -113,6 +113,9 @@ fn parameters(spec: &Spec, schemas: &mut Schemas) -> Vec<Parameter> {
             "An X-Longshore-Index value received before the first attempt. Send it with the request id.",
         ));
     }
+    if !spec.method.is_safe() && matches!(spec.access, Access::Operate | Access::Admin) {
+        parameters.push(header(header::CONSENT, None, "The `consent` of each danger to accept, separated by commas."));
+    }
     parameters.into_iter().map(ParameterBuilder::build).collect()
 }
 

@@ -4,9 +4,10 @@ use crate::args::{Globals, ReadOptions};
 use crate::client;
 use crate::error::CliError;
 use crate::output::{self, Format};
-use longshore_api::{Consistency, ReadQuery};
+use longshore_api::{Consent, Consistency, Danger, ReadQuery};
 
 /// An API client for a control node, with the output format in which commands print its responses.
+#[derive(Clone)]
 pub struct Remote {
     pub api: longshore_api::Client,
     pub format: Format,
@@ -22,6 +23,23 @@ impl Remote {
             format: globals.format(),
             explicit_timeout: globals.explicit_timeout,
         })
+    }
+
+    /// Returns a remote whose requests carry this consent, if its flag is given.
+    #[must_use]
+    pub fn consenting(&self, consent: Consent, is_given: bool) -> Self {
+        Self { api: self.api.with_consents(self.api.consents().with(consent, is_given)), ..self.clone() }
+    }
+
+    /// Handles the dangers that a dry run has named like a refusal, so that a command of several steps stops before the
+    /// first. Returns a remote whose requests accept them.
+    pub async fn confirm(&self, dangers: &[Danger]) -> anyhow::Result<Self> {
+        if let Err(refusal) = self.api.consents().check(dangers.iter().cloned())
+            && !output::accept_dangers(refusal.clone()).await
+        {
+            return Err(CliError::from(&refusal).into());
+        }
+        Ok(Self { api: self.api.with_consents(self.api.consents().accepting(dangers)), ..self.clone() })
     }
 
     /// Awaits a read request. Notes that a `--local` result may be stale, and suggests `--local` if there is no quorum.

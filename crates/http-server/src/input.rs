@@ -6,7 +6,7 @@ use axum::http::Uri;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use longshore_api::route::Spec;
-use longshore_api::{Consistency, Json, Raw, ReadQuery, Upload, kv};
+use longshore_api::{Consents, Consistency, Json, Raw, ReadQuery, Upload, header, kv};
 use serde::de::DeserializeOwned;
 use serde_urlencoded::de::{Error as QueryError, from_str as parse_query};
 use std::any::TypeId;
@@ -26,6 +26,12 @@ impl<const N: usize, Q: DeserializeOwned + 'static, B> Input<N, Q, B> {
     /// Returns an extension that the server adds to every request. Panics if it is missing.
     pub fn extension<T: Clone + Send + Sync + 'static>(&self) -> T {
         self.parts.extensions.get().cloned().expect("the server adds this extension to every request")
+    }
+
+    /// Returns the kinds of danger that the caller accepts.
+    pub fn consents(&self) -> Consents {
+        let value = self.parts.headers.get(header::CONSENT).and_then(|value| value.to_str().ok());
+        value.map(Consents::from_header).unwrap_or_default()
     }
 
     /// Decodes the path parameters, query and body of a request to the route that `spec` declares.

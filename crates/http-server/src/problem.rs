@@ -3,7 +3,7 @@
 use crate::convert;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use longshore_api::{ProblemReason, legacy};
+use longshore_api::{Danger, ProblemReason, Refusal, legacy};
 use longshore_wire::{Code, Failure};
 
 const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
@@ -18,6 +18,7 @@ pub struct Problem {
     status: StatusCode,
     /// A machine-readable reason that is more specific than the error code.
     reason: Option<ProblemReason>,
+    dangers: Vec<Danger>,
 }
 
 impl Problem {
@@ -34,7 +35,7 @@ impl Problem {
     /// Creates the error for a path that exists but does not support the method.
     pub fn method_not_allowed() -> Self {
         let failure = Failure::new(Code::Unsupported, "method not allowed for this path");
-        Self { failure, status: StatusCode::METHOD_NOT_ALLOWED, reason: None }
+        Self { status: StatusCode::METHOD_NOT_ALLOWED, ..failure.into() }
     }
 
     pub(crate) fn key_not_found(key: &str) -> Self {
@@ -51,7 +52,14 @@ impl Problem {
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Self {
         let status = StatusCode::from_u16(failure.code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        Self { failure, status, reason: None }
+        Self { failure, status, reason: None, dangers: Vec::new() }
+    }
+}
+
+impl From<Refusal> for Problem {
+    fn from(refusal: Refusal) -> Self {
+        let message = format!("{refusal}, or the header `X-Longshore-Consent: {}`", refusal.missing_consents());
+        Self { dangers: refusal.dangers().to_vec(), ..Failure::new(Code::Conflict, message).into() }
     }
 }
 
@@ -65,6 +73,7 @@ impl IntoResponse for Problem {
             reason: self.reason,
             detail: self.failure.message,
             outcome: convert::outcome(self.failure.outcome),
+            dangers: self.dangers,
         };
         let mut response = (self.status, axum::Json(body)).into_response();
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_MEDIA_TYPE));
@@ -91,7 +100,7 @@ pub async fn convert_rejection(response: Response) -> Response {
     };
     let text = axum::body::to_bytes(response.into_body(), MAX_ERROR_TEXT_BYTES).await.unwrap_or_default();
     let detail = if text.is_empty() { status.to_string() } else { String::from_utf8_lossy(&text).into_owned() };
-    Problem { failure: Failure::new(code, detail), status, reason: None }.into_response()
+    Problem { status, ..Failure::new(code, detail).into() }.into_response()
 }
 
 #[cfg(test)]

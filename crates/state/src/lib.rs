@@ -95,7 +95,7 @@ pub use nodes::{Nodes, ring, selector};
 pub use outboxes::{OutboxCommand, Outboxes};
 pub use outcome::{Outcome, Reply};
 pub use placement::coverage::{Shortages, SkipReason};
-pub use plan::{InstancePlan, SecretPlan};
+pub use plan::{Danger, InstancePlan, SecretPlan};
 pub use problems::{
     CaseFacts, CaseId, Headline, MAX_CASES_PER_COMMAND, OpenCase, OpenProblems, ProblemCommand, ProblemId,
 };

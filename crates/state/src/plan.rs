@@ -40,6 +40,15 @@ pub struct InstancePlan {
     pub separated: BTreeMap<String, BTreeSet<NodeId>>,
     /// A sentence for each stored option that does not apply to the change.
     pub warnings: Vec<String>,
+    pub dangers: Vec<Danger>,
+}
+
+/// A consequence of a change that the operator must accept first. Each has a clause that says what would happen.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Danger {
+    /// A task would start without its data.
+    EmptyStart(String),
+    Other(String),
 }
 
 /// The effect of a change on one secret of an instance.

@@ -3,10 +3,10 @@
 use super::read::scan;
 use crate::api::Context;
 use crate::clock::now_ms;
-use longshore_api::Consistency;
 use longshore_api::instances as api;
+use longshore_api::{Consent, Consistency};
 use longshore_http::Problem;
-use longshore_state::{Command, InstancePlan, Reply, RolloutState, State, Task};
+use longshore_state::{Command, Danger, InstancePlan, Reply, RolloutState, State, Task};
 use longshore_wire::version::changed_keys;
 use longshore_wire::{Code, Failure, NodeId};
 
@@ -63,6 +63,14 @@ pub(crate) fn sorted_names(state: &State, nodes: impl IntoIterator<Item = NodeId
     names
 }
 
+/// Converts a danger to the API's type, which names the consent that accepts it.
+pub(crate) fn describe_danger(danger: Danger) -> longshore_api::Danger {
+    match danger {
+        Danger::EmptyStart(text) => longshore_api::Danger::new(Consent::Empty, text),
+        Danger::Other(text) => longshore_api::Danger::new(Consent::Force, text),
+    }
+}
+
 /// Converts the predicted effect of a change on one instance's tasks to the API's type.
 fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
     let secrets = plan.secrets.into_iter();
@@ -87,6 +95,7 @@ fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
         start: sorted_names(state, plan.start.into_iter().chain(first_starts)),
         frozen: sorted_names(state, plan.frozen),
         warnings: plan.warnings,
+        dangers: plan.dangers.into_iter().map(describe_danger).collect(),
         unchanged: plan.unchanged,
         separated: separated.map(|(service, workers)| (service, sorted_names(state, workers))).collect(),
         secrets: secrets

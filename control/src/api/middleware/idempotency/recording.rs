@@ -97,7 +97,11 @@ impl Recording {
     /// malformed, for example an interrupted upload.
     fn is_retryable(&self) -> bool {
         let problem = || serde_json::from_slice::<longshore_api::Problem>(self.body.as_ref()?).ok();
-        matches!(self.status, 400 | 422 | 500..)
-            && problem().is_some_and(|problem| problem.outcome == longshore_api::Outcome::NotDone)
+        match self.status {
+            400 | 422 | 500.. => problem().is_some_and(|problem| problem.outcome == longshore_api::Outcome::NotDone),
+            // The retry of a refused request may carry its consent.
+            409 => problem().is_some_and(|problem| !problem.dangers.is_empty()),
+            _ => false,
+        }
     }
 }
