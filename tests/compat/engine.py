@@ -6,10 +6,18 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 
 from harness import TIMEOUT, wait_for
 
 IS_AVAILABLE = os.geteuid() == 0 and all(shutil.which(name) for name in ("docker", "dockerd", "busybox", "iptables"))
+REGISTRY = shutil.which("docker-registry")
+REGISTRY_CONFIG = """version: 0.1
+storage: {inmemory: {}}
+http: {addr: "127.0.0.1:5000"}
+"""
+# Defines the shell function `compose`.
+COMPOSE = "compose() { if docker compose version; then docker compose $@; else docker-compose $@; fi; }"
 IMPORT_IMAGE = """mkdir -p root/bin; cp "$(command -v busybox)" root/bin; chroot root /bin/busybox --install -s /bin
 tar -c -C root . | docker import - box:1"""
 
@@ -25,6 +33,21 @@ class Engine:
         done = subprocess.run(["sh", "-ec", script], cwd=self.dir, env=env, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done
         return done.stdout.strip()
+
+    @contextlib.contextmanager
+    def registry(self) -> Iterator[str]:
+        """Runs a registry that only this engine reaches, and yields its address."""
+        directory = Path(self.dir)
+        (directory / "registry.yml").write_text(REGISTRY_CONFIG)
+        enter = f"nsenter --net=/proc/{(directory / 'pid').read_text().strip()}/ns/net"
+        command = f"exec {enter} docker-registry serve registry.yml >registry.log 2>&1"
+        process = subprocess.Popen(["sh", "-c", command], cwd=directory)
+        try:
+            wait_for("the registry", lambda: "listening on" in (directory / "registry.log").read_text())
+            yield "127.0.0.1:5000"
+        finally:
+            process.terminate()
+            process.wait(TIMEOUT)
 
 
 @contextlib.contextmanager

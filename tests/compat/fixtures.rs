@@ -139,6 +139,11 @@ fn data_dirs_of_0_7_open_with_their_freezes_settings_reboots_and_logins() {
 }
 
 #[test]
+fn data_dirs_of_0_8_open_with_their_secrets_schedules_and_tokens() {
+    run_in("test_fixtures_0_8.Fixtures", "data_dirs");
+}
+
+#[test]
 fn a_site_of_0_8_continues_its_services_rollouts_queue_and_outbox() {
     run_in("test_fixtures_0_8.Fixtures", "site");
 }
@@ -168,6 +173,56 @@ fn data_dirs_of_0_8_open_with_their_problems_stopped_instances_and_revocations()
         return;
     }
     run_in("test_fixtures_0_8.Fixtures", "problems");
+}
+
+#[test]
+fn a_site_of_0_9_continues_its_services_rollouts_queue_and_outbox() {
+    run_in("test_fixtures_0_9.Fixtures", "site");
+}
+
+#[test]
+fn a_snapshot_of_0_9_restores() {
+    run_in("test_fixtures_0_9.Fixtures", "snapshot");
+    run_in("test_fixtures_0_9.Fixtures", "site_snapshot");
+}
+
+#[test]
+fn data_dirs_of_0_9_open_with_their_identities_held_machines_and_narrow_rights() {
+    run_in("test_fixtures_0_9.Fixtures", "strict");
+}
+
+#[test]
+fn data_dirs_of_0_9_open_with_their_freezes_settings_reboots_and_logins() {
+    if !has_executables(&["openssl"]) {
+        return;
+    }
+    run_in("test_fixtures_0_9.Fixtures", "maintenance");
+}
+
+#[test]
+fn data_dirs_of_0_9_open_with_their_problems_stopped_instances_and_revocations() {
+    if !has_executables(&["openssl"]) {
+        return;
+    }
+    run_in("test_fixtures_0_9.Fixtures", "problems");
+}
+
+#[test]
+fn data_dirs_of_0_9_open_with_their_held_labels_lost_tasks_and_heartbeat() {
+    run_in("test_fixtures_0_9.Fixtures", "labels");
+}
+
+#[test]
+fn a_restored_cluster_of_0_9_keeps_the_tasks_that_differ_from_its_snapshot() {
+    run_in("test_fixtures_0_9.Fixtures", "restored");
+}
+
+#[test]
+fn an_old_archive_runs_with_its_site_directory() {
+    if !has_root() || !has_executables(&["docker", "dockerd", "busybox", "iptables"]) || !has_compose() {
+        return;
+    }
+    run_in("test_fixtures_0_9.Fixtures", "site_dirs");
 }
 
 #[test]

@@ -300,6 +300,11 @@ class Cluster:
         assert response.status < 300, f"{request}: {response.status} {payload}"
         return json.loads(payload) if payload else None
 
+    def instances_with(self, kind: str) -> set[str]:
+        """Returns the names that `status` lists for this kind of problem."""
+        problems = json.loads(self.run("status -o json").stdout)["problems"]
+        return {problem["name"] for problem in problems if problem["kind"] == kind}
+
     def compact(self):
         """Writes more than 64 MiB to trigger a snapshot on c1, and returns the snapshot's path."""
         for _ in range(65):

@@ -22,7 +22,7 @@ from shapes import changed_values, missing_entries, shape
 from tour import Tour, load, recorded_shapes, usage
 
 NEW = binary_from_env("NEW")
-COMPOSE_APPS = ("stack", "market", "bakery")
+COMPOSE_APPS = ("stack", "market", "bakery", "stall")
 # Packing this one needs an engine, which gives the image another digest each time.
 IMAGE_APP = "pantry"
 # Fields that change on restart, differ between builds, or are not persisted.

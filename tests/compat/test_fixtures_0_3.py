@@ -82,7 +82,9 @@ class Fixtures(unittest.TestCase):
         self.assertGreater(len(runs), 1)
         assert_same("the old run", [first], [run for run in runs if run["started"] == first["started"]])
         cluster.wait_tasks("sick", "failed")
-        assert_same("the unhealthy task", old["sick"], cluster.json("flow show sick")["tasks"], {"since"})
+        assert_same(
+            "the unhealthy task", old["sick"], cluster.json("flow show sick")["tasks"], {"since", "downloaded_bytes"}
+        )
 
     def add_w9(self, cluster, token):
         cluster.add("w9", NEW, settings=cluster.join("w9", token))
@@ -90,6 +92,9 @@ class Fixtures(unittest.TestCase):
     def join(self, cluster, responses):
         self.add_w9(cluster, responses["join"])
         cluster.text("flow start till --name south --where shop=south")
+
+    def reads_after_restore(self, reads):
+        return reads
 
     def test_snapshot(self):
         with Cluster(NEW) as cluster:
@@ -100,7 +105,7 @@ class Fixtures(unittest.TestCase):
                 cluster.text("secret key load saved.key")
                 assert_webhook_delivers(responses)
                 remove_webhook(cluster)
-            for line, old in responses["reads"].items():
+            for line, old in self.reads_after_restore(responses["reads"]).items():
                 assert_same(line, old, cluster.json(line), self.restored_fields)
             self.join(cluster, responses)
             assert_task_inputs(cluster, "south", responses["reports"]["till"], "w9", DB="southern", SHOP="south at w9")

@@ -157,7 +157,7 @@ class Interfaces(unittest.TestCase):
             cluster.start([control], [worker])
             shapes = dict(SHAPES)
             first_apply = "apply -f fleet.toml"
-            if (cli, control) == (NEW, OLD) and first_apply in shapes:
+            if (cli, control) == (NEW, OLD) and release(OLD) < (0, 9, 0) and first_apply in shapes:
                 # Only a control node of 0.9.0 can plan a version that is not deployed.
                 shapes[first_apply] = {it for it in shapes[first_apply] if not it.startswith(".changes[].plan")}
             Tour(cluster, OLD_LEVEL, shapes).run()
@@ -418,7 +418,7 @@ class Upgrades(unittest.TestCase):
             cluster.text("flow stop stack --wait")
             self.assertEqual(docker.shell("docker ps -aq"), "")
 
-    @unittest.skipUnless(release(OLD) >= (0, 8, 0) and engine.IS_AVAILABLE, "needs release 0.8.0, and Docker")
+    @unittest.skipUnless(release(OLD) == (0, 8, 0) and engine.IS_AVAILABLE, "needs release 0.8.0, and Docker")
     def test_a_returning_worker_that_is_too_old_for_the_version_is_named(self):
         with engine.private_engine() as docker, Cluster(NEW) as cluster:
             cluster.env["DOCKER_HOST"] = docker.host
@@ -466,6 +466,8 @@ class Upgrades(unittest.TestCase):
             docker.shell(f"docker network create {labels} --label com.docker.compose.network=default shop_default")
             labels += " --label com.docker.compose.service=db"
             run = f"docker run -d --init --name old --network shop_default -v /db {labels}"
+            if release(OLD) > (0, 8, 0):
+                run += " --shm-size 96m"
             docker.shell(f"{run} box:1 sleep 900 && docker exec old touch /db/sale")
             cluster.text("app deploy stack")
             cluster.text("flow start stack --min-ready 20s")
@@ -473,6 +475,7 @@ class Upgrades(unittest.TestCase):
             for node in cluster.nodes.values():
                 node.restart(NEW)
             cluster.wait_tasks("stack", "running")
+            wait_for("the old container to be removed", lambda: len(docker.shell("docker ps -aq").split()) == 1)
             self.assertEqual(docker.shell("docker exec $(docker ps -aq) ls /db"), "sale")
             cluster.text("flow stop stack --wait")
 

@@ -77,6 +77,7 @@ class Tour:
         later += [(10, self.identity), (10, self.rights_and_incidents)]
         later += [(11, self.versions_and_freeze), (11, self.maintenance), (11, self.logins)]
         later += [(12, self.problems_and_site), (12, self.projects), (12, self.absent_worker), (12, self.logouts)]
+        later += [(13, self.labels_and_lost_tasks), (13, self.site_dirs)]
         for since, part in later:
             if since <= self.level:
                 part()
@@ -499,3 +500,28 @@ class Tour:
             self.cluster.text(f"context add company --api {self.names['api']}")
             self.cluster.text(f"login --api {self.names['api']} --id-token-file -", stdin=bob)
             self.do("logout --api {api}")
+
+    def labels_and_lost_tasks(self) -> None:
+        do, read, cluster = self.do, self.read, self.cluster
+        for line in ("node label w1 vat=7 color=red counter", "app deploy apps/sign"):
+            cluster.text(line)
+        cluster.text("flow start sign --where counter --min-ready 0s --wait")
+        do("node label w1 vat=8 --dry-run", "node label w1 vat=8 --wait")
+        read("flow show sign", "GET /v1/summary/nodes?by=label:site&versions=true")
+        before = cluster.stored_report("sign", "w1")
+        do("task restart sign@w1 --force")
+        cluster.stored_report("sign", "w1", after=before)
+        with (cluster.dir / "apps/sign/run.sh").open("a") as script:
+            script.write("# Version 2.\n")
+        (cluster.dir / "sign.toml").write_text('name = "sign"\n[flows.second]\napp = "apps/sign"\nwhere = "counter"\n')
+        do("apply -f sign.toml --dry-run", "node label w1 counter-")
+        wait_for("the lost task", lambda: "task_missing" in cluster.run("status -o json").stdout)
+        do("status ack task_missing sign")
+        cluster.text("flow stop sign --wait")
+        do("webhook add alive {api}/hook --kind heartbeat", "webhook remove alive")
+
+    def site_dirs(self) -> None:
+        do, read = self.do, self.read
+        do("PUT /v1/apps # stall", body=(RELEASES[0, 9, 0] / "stall.tar").read_bytes())
+        read("app show stall", "GET /v1/apps/pantry/images")
+        do("flow start stall --where name=w1 --dry-run")

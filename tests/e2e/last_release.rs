@@ -13,6 +13,6 @@ fn the_openapi_document_is_compatible_with_each_release() {
 }
 
 #[test]
-fn data_dirs_of_0_8_open_with_their_secrets_schedules_and_tokens() {
-    run_in("test_fixtures_0_8.Fixtures", "data_dirs");
+fn data_dirs_of_0_9_open_with_their_secrets_schedules_and_tokens() {
+    run_in("test_fixtures_0_9.Fixtures", "data_dirs");
 }

@@ -11,7 +11,7 @@ from pathlib import Path
 from harness import FIXTURES, HERE, RECORDING_DIR, RELEASES, USAGE_ONLY_RELEASES, Cluster, feature_level, release
 from tour import Tour, recorded_shapes, usage
 
-from . import level_2, level_5, level_8, level_9, level_10, level_11, level_12
+from . import level_2, level_5, level_8, level_9, level_10, level_11, level_12, level_13
 from .output import pack, save
 
 Part = Callable[[Cluster, Path], None]
@@ -26,6 +26,8 @@ def lasting(step: str, words: set[str]) -> set[str]:
     # Only an instance that has failed keeps its reasons for not having settled.
     if step != "flow show alarm":
         words = {word for word in words if ".convergence.reasons[]" not in word}
+    # A task has this number only once its worker has reported a download. A null matches every type.
+    words = {word.replace(".downloaded_bytes:number", ".downloaded_bytes:null") for word in words}
     # Progress lines appear only if a transfer is slow.
     return words - {".received:number"}
 
@@ -42,6 +44,7 @@ def interface(cluster: Cluster, fixtures: Path) -> None:
         (fixtures / "openapi.json.gz").write_bytes(gzip.compress(document.encode(), mtime=0))
 
 
+LEVEL_12_APPS = ["till", "private", "depot", "kiosk", "stack", "gauge", "market", "oven", "bakery"]
 # The stored formats of each feature level, in recording order: `data_dirs` deploys the archives.
 STORED_PARTS: dict[int, dict[str, Part]] = {
     2: {
@@ -58,9 +61,15 @@ STORED_PARTS: dict[int, dict[str, Part]] = {
         "data_dirs": level_11.data_dirs,
     },
     12: {
-        "archives": partial(pack, ["till", "private", "depot", "kiosk", "stack", "gauge", "market", "oven", "bakery"]),
+        "archives": partial(pack, LEVEL_12_APPS),
         "images": level_12.pack_images,
         "data_dirs": level_12.data_dirs,
+    },
+    13: {
+        "archives": partial(pack, [*LEVEL_12_APPS, "sign", "stall"]),
+        "images": level_12.pack_images,
+        "data_dirs": level_13.data_dirs,
+        "restored": level_13.restored,
     },
 }
 

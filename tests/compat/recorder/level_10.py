@@ -1,6 +1,5 @@
 """Feature level 10: the cluster of level 9 in strict mode, with held machines, narrow rights and incidents."""
 
-import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -70,11 +69,6 @@ def use_rights(cluster: Cluster, fixtures: Path) -> None:
     wait_for("the buffered record", lambda: len(cluster.lines("topic read tips")) == 2)
 
 
-def instances_with_lost_data(cluster: Cluster) -> set[str]:
-    problems = json.loads(cluster.run("status -o json").stdout)["problems"]
-    return {problem["name"] for problem in problems if problem["kind"] == "data_lost"}
-
-
 def lose_data(cluster: Cluster) -> None:
     """Leaves one incident that is dismissed, and one that is not."""
     for instance in ("dismissed", "wiped"):
@@ -86,7 +80,7 @@ def lose_data(cluster: Cluster) -> None:
         for directory in cluster.dir.glob(f"w6/tasks/{instance}-*/data/kiosk"):
             shutil.rmtree(directory)
         cluster.text(start)
-    wait_for("the incidents", lambda: {"dismissed", "wiped"} <= instances_with_lost_data(cluster))
+    wait_for("the incidents", lambda: {"dismissed", "wiped"} <= cluster.instances_with("data_lost"))
     run_and_save(cluster, "status ack data_lost dismissed", "flow stop dismissed --wait", "flow stop wiped --wait")
     cluster.text("node standby w6")
     cluster.text("node ready w6 --empty")

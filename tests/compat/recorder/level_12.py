@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from engine import private_engine
+from engine import COMPOSE, private_engine
 from harness import Cluster, wait_for
 from issuer import extend_config, mock_issuer
 from reboots import short_lived_worker
@@ -110,8 +110,7 @@ def adopt_project(cluster: Cluster, fixtures: Path, token: str) -> None:
     """Lets w19 refuse a project and then adopt it. Its service crashes. The fixtures have only w19's reports."""
     run_and_save(cluster, *(f"app deploy '{fixtures}/{app}.tar'" for app in ("bakery", "pantry")))
     with private_engine() as engine:
-        compose = "compose() { if docker compose version; then docker compose $@; else docker-compose $@; fi; }"
-        engine.shell(f"{compose}; cd {cluster.dir}/apps/bakery; export VAT=7; compose -p bakery-sion up -d")
+        engine.shell(f"{COMPOSE}; cd {cluster.dir}/apps/bakery; export VAT=7; compose -p bakery-sion up -d")
         settings = cluster.join("w19", token) | {"worker.runtimes": ["compose"]}
         env, cluster.env = cluster.env, cluster.env | {"PATH": os.environ["PATH"], "DOCKER_HOST": engine.host}
         cluster.add("w19", cluster.cli, settings=settings)
@@ -162,9 +161,9 @@ def announce_problems(cluster: Cluster) -> None:
     wait_for("the problem to end", partial(has_event, "resolved", "silenced"))
 
 
-def data_dirs(cluster: Cluster, fixtures: Path) -> None:
-    cluster.subnet = SUBNET
-    access, site_entries = level_11.populate(cluster, fixtures, PORT)
+def populate(cluster: Cluster, fixtures: Path, port: int) -> tuple[dict[str, Any], list[str]]:
+    """Starts and fills the cluster. Returns what a test needs to use it, and the ids of the entries of level 9."""
+    access, site_entries = level_11.populate(cluster, fixtures, port)
     login = revoke_login(cluster)
     create_as_token(cluster)
     token = cluster.json("token create genf --scope join --label site=genf --uses 4 --expires 99y")["token"]
@@ -186,4 +185,14 @@ def data_dirs(cluster: Cluster, fixtures: Path) -> None:
         "login": login,
         "spared": spared,
     }
-    level_11.finish(cluster, fixtures, site_entries, access, ["w16", "w18", "joined-w16", "joined-w18"])
+    return access, site_entries
+
+
+def finish(cluster: Cluster, fixtures: Path, entries: list[str], access: dict[str, Any], files: list[str]) -> None:
+    level_11.finish(cluster, fixtures, entries, access, ["w16", "w18", "joined-w16", "joined-w18", *files])
+
+
+def data_dirs(cluster: Cluster, fixtures: Path) -> None:
+    cluster.subnet = SUBNET
+    access, entries = populate(cluster, fixtures, PORT)
+    finish(cluster, fixtures, entries, access, [])

@@ -41,7 +41,12 @@ def run_and_save(cluster: Cluster, *lines: str) -> None:
     cluster.text(f"snapshot save states/{len(os.listdir(cluster.dir / 'states')):02}.snap")
 
 
-def archive_data_dirs(cluster: Cluster, fixtures: Path, names: list[str]) -> None:
+def clear_file_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+    entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
+    return entry
+
+
+def add_data_dirs(cluster: Cluster, archive: tarfile.TarFile, names: list[str]) -> None:
     # Simulate a power failure, so that the task records still say "running".
     cluster.kill_all()
     # A control node caches its own binary as a base for differences. That is too large to commit.
@@ -50,13 +55,12 @@ def archive_data_dirs(cluster: Cluster, fixtures: Path, names: list[str]) -> Non
     # This is the only edit to a recorded file: strip this script's own cgroup from the tasks' cgroup paths.
     for plan in cluster.dir.glob("w*/tasks/*/run.json"):
         plan.write_bytes(re.sub(rb'(/sys/fs/cgroup/[^/"]+)/[^"]+(/longshore-)', rb"\1\2", plan.read_bytes()))
+    for name in names:
+        archive.add(cluster.dir / name, name, filter=clear_file_owner)
 
-    def clear_file_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
-        entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
-        return entry
 
+def archive_data_dirs(cluster: Cluster, fixtures: Path, names: list[str]) -> None:
     with tarfile.open(fixtures / "folders.tar.gz", "w:gz", format=tarfile.GNU_FORMAT) as archive:
-        for name in names:
-            archive.add(cluster.dir / name, name, filter=clear_file_owner)
+        add_data_dirs(cluster, archive, names)
         cluster.nodes["c1"].restart()
         archive.add(cluster.compact(), "compacted.snap", filter=clear_file_owner)
