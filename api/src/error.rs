@@ -276,7 +276,13 @@ impl From<Problem> for Error {
             reason => reason,
         };
         let refusal = (!problem.dangers.is_empty()).then_some(Refusal { dangers: problem.dangers });
-        Self { code: problem.code, outcome: problem.outcome, reason, refusal, ..Self::new(ErrorKind::Api, problem.detail) }
+        Self {
+            code: problem.code,
+            outcome: problem.outcome,
+            reason,
+            refusal,
+            ..Self::new(ErrorKind::Api, problem.detail)
+        }
     }
 }
 
