@@ -32,7 +32,7 @@ fn start_cluster_with_markup() -> Cluster {
     let cli = cluster.cli(0);
     cli.text(&["node", "label", "worker-1", &format!("note={MARKUP}")]);
     cli.text(&["exec", "--all", "--", "echo", MARKUP]);
-    cli.text(&["exec", "--queue", "--all", "--", MARKUP]);
+    cli.text(&["exec", "--queue", "--all", "--", &format!("/{MARKUP}/run")]);
     cli.text(&["kv", "put", MARKUP, "value"]);
     cli.text(&["kv", "put", "plain", MARKUP]);
     cli.text(&["topic", "create", "orders"]);

@@ -1,4 +1,5 @@
 //! Event streams and their history.
 
+mod command_lines;
 mod membership;
 mod webhooks;

@@ -4,12 +4,13 @@
 
 use super::task_caller::{TaskCaller, WriteOrigin};
 use crate::consensus::Group;
+use axum::http::Extensions;
 use longshore_http::topics::Store;
-use longshore_state::{Command, Reply, State, Topic, TopicCommand, check_commit};
+use longshore_state::{Command, Event, Reply, State, Topic, TopicCommand, check_commit};
 use longshore_transport::Peer;
 use longshore_wire::kv::{Consistency, WriteId};
 use longshore_wire::level::SAFE_CHANGES;
-use longshore_wire::topic::{Append, Commit, Page, Read, Start, TopicReply, TopicRequest, check_records};
+use longshore_wire::topic::{Append, Commit, EVENTS, Item, Page, Read, Start, TopicReply, TopicRequest, check_records};
 use longshore_wire::worker::{TaskTopic, TopicResponse};
 use longshore_wire::{Code, Failure, RequestId};
 use std::sync::Arc;
@@ -25,6 +26,10 @@ const MAX_FOLLOWERS: usize = 4096;
 /// cannot starve operators.
 const MAX_TASK_FOLLOWERS: usize = 32_768;
 
+/// A request extension: the caller may read the command lines in the topic [`EVENTS`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Unredacted;
+
 /// A handle to the cluster's topics. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Topics {
@@ -35,9 +40,14 @@ pub(crate) struct Topics {
     task_follower_permits: Arc<Semaphore>,
     /// The task that this clone serves.
     origin: WriteOrigin,
+    unredacted: Option<Unredacted>,
 }
 
 impl Store for Topics {
+    fn for_reader(self, extensions: &Extensions) -> Self {
+        Self { unredacted: extensions.get().copied(), ..self }
+    }
+
     /// Executes a request of the API, where a commit also moves running consumers.
     async fn request(&self, id: Option<WriteId>, mut request: TopicRequest) -> Result<TopicReply, Failure> {
         if let TopicRequest::Commit(commit) = &mut request {
@@ -59,6 +69,7 @@ impl Topics {
             follower_permits: permits(MAX_FOLLOWERS),
             task_follower_permits: permits(MAX_TASK_FOLLOWERS),
             origin: WriteOrigin::default(),
+            unredacted: None,
         }
     }
 
@@ -108,7 +119,11 @@ impl Topics {
             }
             TopicRequest::Read(read) => {
                 let is_packed = read.packed;
+                let must_redact = read.topic == EVENTS && self.unredacted.is_none();
                 let mut page = self.read(read).await?;
+                if must_redact {
+                    redact(&mut page);
+                }
                 if is_packed {
                     page.pack();
                 }
@@ -210,6 +225,14 @@ impl Topics {
             self.group.read_index().await?;
         }
         Ok(self.group.state())
+    }
+}
+
+fn redact(events: &mut Page) {
+    for item in &mut events.items {
+        if let Item::Record(record) = item {
+            Event::redact_record(record.key.as_deref().unwrap_or_default(), &mut record.value);
+        }
     }
 }
 

@@ -10,6 +10,7 @@ pub use retention::{format_retention, parse_retention};
 use crate::kv::write_id;
 use crate::{Input, Problem, Routes, convert};
 use axum::extract::State;
+use axum::http::Extensions;
 use longshore_api::topics::{
     self as api, ConsumerGroup, GroupName, GroupOffset, GroupSeek, PartitionOffsets, TopicSummary,
 };
@@ -24,6 +25,12 @@ use tokio_util::sync::CancellationToken;
 /// The backend of the topic routes: a control node's local topics, or a worker's proxy to the topics of the control
 /// node that manages it.
 pub trait Store: Clone + Send + Sync + 'static {
+    /// Returns the store that serves the reads of the caller whose request has these extensions.
+    #[must_use]
+    fn for_reader(self, _: &Extensions) -> Self {
+        self
+    }
+
     /// Executes a request. A write that reuses an id returns the original outcome.
     fn request(
         &self,

@@ -9,6 +9,7 @@
 //! delivery  events of blocked tasks and dropped events
 //! record    appends an event, and trims a full partition
 //! nodes     matches events against selectors
+//! redact    hides command lines from all readers but admins
 //! read      all partitions, merged by id
 //! ```
 //!
@@ -20,6 +21,7 @@ mod delivery;
 mod nodes;
 pub(crate) mod read;
 mod record;
+mod redact;
 mod replacements;
 mod runs;
 mod services;

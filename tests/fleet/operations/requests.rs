@@ -49,7 +49,7 @@ fn exec_runs_only_where_allowed_and_leaves_no_process() {
         "{message}"
     );
     assert_eq!(both.status.code(), Some(9));
-    single.control.wait_log(&["audit: exec", "echo out", "who=\"socket\"", "workers=2"]);
+    assert!(!single.control.wait_log(&["audit: exec", "who=\"socket\"", "workers=2"]).contains("echo out"));
     workers[0].wait_log(&["audit: exec", "echo out", "who=\"socket\"", "allowed=true"]);
 
     let found = json_lines(&cli.run(&["exec", "w1", "-o", "json", "--", "printf", "a\\nb"]));

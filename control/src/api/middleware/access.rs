@@ -14,6 +14,7 @@ use crate::api::Context;
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::login::random_text;
+use crate::resources::topics::Unredacted;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, header};
@@ -93,11 +94,13 @@ pub(crate) struct CallerToken {
     pub(crate) is_forward_only: bool,
     /// Whether the token comes from a login, so that it must create no access that outlives it.
     pub(crate) is_login: bool,
+    /// Whether the caller may read command lines and their output.
+    pub(crate) is_admin: bool,
 }
 
 impl CallerToken {
     /// The value for a caller without a token or dashboard session.
-    const NONE: Self = Self { digest: None, session: None, is_forward_only: false, is_login: false };
+    const NONE: Self = Self { digest: None, session: None, is_forward_only: false, is_login: false, is_admin: false };
 
     /// Whether the caller used a token or a dashboard session, either of which can be revoked during a request.
     const fn is_revocable(self) -> bool {
@@ -173,6 +176,9 @@ async fn run_or_reject<F: Future<Output = Response>>(
             request.extensions_mut().insert(CallerName(caller.clone()));
             request.extensions_mut().insert(token);
             request.extensions_mut().insert(site);
+            if token.is_admin {
+                request.extensions_mut().insert(Unredacted);
+            }
             longshore_http::kv::default_since(request.headers_mut(), context.group.committed_index());
             let is_write = ![Method::GET, Method::HEAD].contains(request.method());
             let should_log = is_write
@@ -254,7 +260,7 @@ fn authorize(
                 .any(|node| node.name.eq_ignore_ascii_case(name) || node.addresses.iter().any(advertised))
         };
         check_host(headers, is_control_node_name).map_err(reject_page)?;
-        return Ok(("socket".to_owned(), CallerToken::NONE, Site::default()));
+        return Ok(("socket".to_owned(), CallerToken { is_admin: true, ..CallerToken::NONE }, Site::default()));
     }
     // `Host` is not checked: a load balancer may probe under any host name, and the response is not confidential.
     let Some(required) = required_scope(rule.access).or((auth_mode == AuthMode::Relayed).then_some(Scope::Read)) else {
@@ -267,7 +273,8 @@ fn authorize(
     };
     let reject_session = |failure: Failure| reject("dashboard", failure.code, failure.message);
     let session = Session::open(context, presented).transpose().map_err(reject_session)?;
-    if session.is_some_and(|session| session.read_only) && !Scope::Read.includes(required) {
+    let is_read_only = session.is_some_and(|session| session.read_only);
+    if is_read_only && !Scope::Read.includes(required) {
         return Err(reject("dashboard", Code::Forbidden, "this dashboard session is read-only".to_owned()));
     }
     let token = match session.map(|session| session.validate(&state, now_ms())).transpose().map_err(reject_session)? {
@@ -277,7 +284,8 @@ fn authorize(
             if let Some(connection) = request.extensions().get::<ClientConnection>() {
                 connection.mark_authenticated("socket");
             }
-            return Ok(("socket".to_owned(), CallerToken { session, ..CallerToken::NONE }, Site::default()));
+            let caller = CallerToken { session, is_admin: !is_read_only, ..CallerToken::NONE };
+            return Ok(("socket".to_owned(), caller, Site::default()));
         }
     };
     let Some(token) = token else {
@@ -290,7 +298,12 @@ fn authorize(
         connection.mark_authenticated(&token.name);
     }
     let (is_forward_only, is_login) = (token.scope == Scope::Forward, token.login.is_some());
-    Ok((token.name.clone(), CallerToken { digest: Some(token.digest), session, is_forward_only, is_login }, site))
+    let is_admin = token.scope == Scope::Admin && !is_read_only;
+    Ok((
+        token.name.clone(),
+        CallerToken { digest: Some(token.digest), session, is_forward_only, is_login, is_admin },
+        site,
+    ))
 }
 
 /// Says how the caller gets a valid token.

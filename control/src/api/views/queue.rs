@@ -9,9 +9,9 @@ use crate::clock::now_ms;
 use longshore_api::queue::{QueueCounts, QueueEntry, QueueKind, QueueState, QueueTarget};
 use longshore_api::requests::ExecLine;
 use longshore_config::Overlay;
+use longshore_state::State;
 use longshore_state::gate::{RebootGate, Wait};
 use longshore_state::queue::{self, Action, Counts, End, Entry, Phase, Request, Target, TargetState};
-use longshore_state::{Scope, State};
 use longshore_wire::{Failure, NodeId, shorten};
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -29,11 +29,7 @@ pub(crate) struct Viewer {
 
 impl Viewer {
     pub(crate) fn new(state: Arc<State>, site: &Site, token: CallerToken) -> Self {
-        let has_admin_scope =
-            |digest| state.auth().tokens().any(|token| token.digest == digest && token.scope == Scope::Admin);
-        let is_admin =
-            token.digest.is_none_or(has_admin_scope) && token.session.is_none_or(|session| !session.read_only);
-        Self { state: site.view(state), is_site: site.selector().is_some(), is_admin }
+        Self { state: site.view(state), is_site: site.selector().is_some(), is_admin: token.is_admin }
     }
 
     pub(crate) fn sees(&self, worker: NodeId) -> bool {

@@ -21,7 +21,8 @@ pub(super) async fn read<S: Store>(
     stop: CancellationToken,
     input: Input<1, RecordsQuery>,
 ) -> Result<Reply<Lines<RecordLine>>, Problem> {
-    let Input { path: [topic], query, .. } = input;
+    let Input { path: [topic], query, parts, .. } = input;
+    let store = store.for_reader(&parts.extensions);
     let request = first_request(topic, &query)?;
     let mut feed = RecordFeed { store, first_page: None, remaining: query.limit.unwrap_or(u64::MAX), query };
     // Fetch the first page now, so that an error is returned before the response headers.

@@ -76,7 +76,7 @@ impl Event {
     }
 
     /// Returns the detail with this name, if it is a list of strings.
-    fn list(&self, name: &str) -> Option<Vec<String>> {
+    pub(super) fn list(&self, name: &str) -> Option<Vec<String>> {
         Vec::deserialize(self.details.get(name)?).ok()
     }
 }

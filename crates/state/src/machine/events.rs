@@ -129,9 +129,9 @@ impl State {
         self.topics.last_event_id()
     }
 
-    /// Iterates over the stored events after `id`, oldest first.
+    /// Iterates over the stored events after `id`, oldest first, without their command lines.
     pub fn events_after(&self, id: u64) -> impl Iterator<Item = Event> {
-        self.topics.event_records(id).filter_map(|(_, record)| Event::decode(record))
+        self.topics.event_records(id).filter_map(|(_, record)| Event::decode(record)).map(Event::redacted)
     }
 }
 

@@ -1,6 +1,7 @@
 //! `GET /v1/events/history`: streams the stored events that match a filter, and optionally follows new ones.
 
 use crate::api::Api;
+use crate::api::middleware::access::CallerToken;
 use crate::api::middleware::site::Site;
 use crate::api::views::read;
 use crate::clock::now_ms;
@@ -12,6 +13,7 @@ use longshore_http::{Input, Problem, Reply};
 use longshore_state::{CLUSTER_ACTOR, Event, RecordRef, Selector, State, check_kind, format_time, kind_matches};
 use longshore_wire::level::TOPICS;
 use longshore_wire::{Code, Failure};
+use std::borrow::Cow;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 /// Approximate number of record bytes that one read scans.
@@ -20,6 +22,7 @@ const SCAN_CHUNK_BYTES: usize = 64 * 1024;
 /// Streams the events that match the query as JSON lines.
 pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<Reply<Lines<HistoryEvent>>, Problem> {
     let site: Site = input.extension();
+    let CallerToken { is_admin, .. } = input.extension();
     let HistoryQuery { since, after, before, tail, kind, selector, follow, consistency } = input.query;
     if follow && before.is_some() {
         return Err(Problem::invalid("before: cannot be combined with follow"));
@@ -50,7 +53,7 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
     let feed = HistoryFeed {
         group: api.group.clone(),
         changed,
-        filter: Filter { since, kinds, selector, site },
+        filter: Filter { since, kinds, selector, site, is_admin },
         complete_after: after.unwrap_or(last_id),
         until: if follow { u64::MAX } else { end },
         _permit: permit,
@@ -93,6 +96,8 @@ struct Filter {
     selector: Option<Selector>,
     /// The nodes that the caller's token is restricted to.
     site: Site,
+    /// Whether the reader may see command lines.
+    is_admin: bool,
 }
 
 impl HistoryFeed {
@@ -152,14 +157,20 @@ impl Feed for HistoryFeed {
 impl Filter {
     /// Appends the record to `out` as a JSON line if it matches the filter.
     fn write_if_matching(&self, record: RecordRef<'_>, state: &State, out: &mut Vec<u8>) {
-        let Self { since, kinds, selector, site } = self;
+        let Self { since, kinds, selector, site, is_admin } = self;
         let is_match = |event: &Event| {
             since.as_ref().is_none_or(|since| event.time >= *since)
                 && selector.as_ref().is_none_or(|selector| event.concerns(selector, state.nodes()))
         };
-        if !kinds.is_empty() && !kinds.iter().any(|kind| kind_matches(kind, record.key.unwrap_or_default())) {
+        let kind = record.key.unwrap_or_default();
+        if !kinds.is_empty() && !kinds.iter().any(|pattern| kind_matches(pattern, kind)) {
             return;
         }
+        let mut value = Cow::Borrowed(record.value);
+        if !is_admin && Event::may_quote_command(kind) {
+            Event::redact_record(kind, value.to_mut());
+        }
+        let record = RecordRef { value: &value, ..record };
         if let Some(site) = site.selector() {
             let event = Event::decode(record).and_then(|event| event.filter_for_site(site, state.nodes()));
             if let Some(event) = event

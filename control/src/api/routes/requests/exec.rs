@@ -17,7 +17,7 @@ use longshore_wire::job::{ExecInput, ExecOutput, ExecRequest, handler};
 use longshore_wire::{Code, Failure, NodeId, decode_all, encode, shorten};
 use std::collections::{HashMap, HashSet};
 
-/// The audit log truncates the command and the selector to this many bytes.
+/// The audit log truncates the selector to this many bytes. It omits the command, which may contain a password.
 const MAX_LOGGED_BYTES: usize = 512;
 /// Number of workers that download a large standard input concurrently, unless the client sets `batch`.
 const DEFAULT_DOWNLOAD_BATCH: usize = 128;
@@ -29,7 +29,6 @@ pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> LinesResponse<E
     let Exec { selector, nodes, batch, timeout, command, stdin_base64, stdin_file } = input.body;
     let timeout = targets::parse_timeout(timeout)?;
     check_command(&command)?;
-    let command_line = shorten(command.join(" "), MAX_LOGGED_BYTES);
     let to = shorten(selector.clone().unwrap_or_else(|| nodes.join(" ")), MAX_LOGGED_BYTES);
     let state = site.view(api.read_best_effort().await);
     let targets = Targets { selector, nodes, task: None }.resolve(&state)?;
@@ -41,7 +40,7 @@ pub(super) async fn exec(api: Api, input: Input<0, (), Exec>) -> LinesResponse<E
     }
     tracing::info!(
         target: "longshore::audit",
-        who = caller, command = command_line, to, workers = targets.len(),
+        who = caller, to, workers = targets.len(),
         "audit: exec"
     );
     let responses = api.fan_out.stream_responses(FanOutRequest {

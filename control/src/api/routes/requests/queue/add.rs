@@ -87,13 +87,18 @@ pub(super) async fn add(api: Api, input: Input<0, (), NewQueueEntry>) -> Result<
     }
     api.group.propose_one(command).await?;
     let entry = describe();
-    let what = entry.command.as_ref().map_or_else(|| entry.name.clone(), |command| command.join(" "));
     tracing::info!(
         target: "longshore::audit",
-        who = entry.who, id = entry.id, kind = %entry.kind, what, workers = entry.workers,
+        who = entry.who, id = entry.id, kind = %entry.kind, what = entry.name, workers = entry.workers,
         "audit: queue"
     );
     Ok(entry)
+}
+
+/// Whether a word has arguments or variables. The directories of an absolute path may have any name.
+fn is_command_line(word: &str) -> bool {
+    let name = if word.starts_with('/') { word.rsplit('/').next().unwrap_or(word) } else { word };
+    name.contains(|character: char| character.is_whitespace() || character == '=')
 }
 
 async fn exec_work(api: &Context, site: &Site, state: &State, exec: Exec) -> Result<Work, Problem> {
@@ -101,6 +106,13 @@ async fn exec_work(api: &Context, site: &Site, state: &State, exec: Exec) -> Res
     exec::check_command(&command)?;
     if command.first().is_some_and(String::is_empty) {
         return Err(Problem::invalid("command: the name of the executable is empty"));
+    }
+    // Every reader sees the name of the executable, so it must not be a whole command line.
+    if command.first().is_some_and(|name| is_command_line(name)) {
+        return Err(Problem::invalid(
+            "command: the name of the executable contains a space or `=`; pass each argument as a word of its own, or \
+             write `sh -c 'COMMAND'`",
+        ));
     }
     let workers = resolve(state, selector, nodes)?;
     let action = Action::Exec { command, timeout_ms: millis(targets::parse_timeout(timeout)?) };
