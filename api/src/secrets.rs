@@ -89,7 +89,7 @@ responses! {
         pub workers: Option<u64>,
         /// The instances that declare the secret and are being rolled out.
         pub rollouts: Vec<String>,
-        /// Whether this is the first secret encrypted with the cluster's key. If so, back up the key now.
+        /// Whether this is the first secret encrypted with the cluster's key.
         pub new_key: bool,
         /// The names of the disconnected workers that keep an older value until they reconnect.
         #[serde(default)]

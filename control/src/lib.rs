@@ -47,3 +47,4 @@ pub use login::{IssuerError, Providers as LoginProviders, SectionError as LoginS
 pub use longshore_state::LEVEL as FEATURE_LEVEL;
 pub use node::{ControlNode, StartError};
 pub use options::{ApiListen, Bootstrap, Listen, Options, SnapshotOptions, Timers};
+pub use secret_keys::unwrap_keys;

@@ -2,9 +2,13 @@
 //!
 //! The replicated state refers to keys by id. A key is used only after a majority of the voters has synced it to disk,
 //! and all other nodes fetch it. Between nodes it is encrypted with the session key. It must never appear in the Raft
-//! log, a snapshot, or a log or error message.
+//! log, or in a log or error message. A saved snapshot has it only wrapped.
 
 mod rotation;
+mod wrapping;
+
+pub(crate) use wrapping::SECRET_KEY_WRAP;
+pub use wrapping::unwrap_keys;
 
 use crate::consensus::Group;
 use crate::peers::Peers;
@@ -12,7 +16,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use longshore_state::{Command, Sealed, SecretCommand};
-use longshore_storage::SecretKey;
+use longshore_storage::{SecretKey, WrappedKeys};
 use longshore_transport::SessionKey;
 use longshore_wire::{Code, Failure, NodeId, class, decode, encode};
 use std::collections::BTreeMap;
@@ -54,6 +58,9 @@ struct Inner {
 impl SecretKeys {
     /// Reads the key file, blocking. If that fails, logs an error and continues without keys.
     pub(crate) fn open(node_id: NodeId, group: Group, peers: Peers, dir: PathBuf) -> Self {
+        if let Err(error) = WrappedKeys::install(&dir, |wrapped| unwrap_keys(wrapped, &peers.keyring().secret())) {
+            tracing::error!(%error, "cannot store the secret keys of the restored snapshot");
+        }
         let keys = SecretKey::read_all(&dir)
             .inspect_err(|error| tracing::error!(%error, "cannot read secret.key in the data directory"));
         let synced = RwLock::new(keys.into_iter().flatten().map(|key| (key.id(), key)).collect());

@@ -16,6 +16,8 @@ pub(super) struct ControlDir {
     pub(super) config_file: Option<PathBuf>,
     /// The cluster name in that file.
     pub(super) cluster: Option<String>,
+    /// The node's secret, according to that file.
+    pub(super) secret_file: Option<PathBuf>,
 }
 
 impl ControlDir {
@@ -24,7 +26,7 @@ impl ControlDir {
         let Some(file) = &args.config else {
             let path = args.data.clone().expect("the parser requires --config or --data");
             warn_if_service_differs(&path);
-            return Ok(Self { path, config_file: None, cluster: None });
+            return Ok(Self { path, config_file: None, cluster: None, secret_file: None });
         };
         let config = run::load(&ConfigFile { file: file.clone() })?;
         if !config.has_role(Role::Control) {
@@ -32,7 +34,8 @@ impl ControlDir {
             return Err(CliError::usage(message).into());
         }
         let path = config.role_data_dir(Role::Control);
-        Ok(Self { path, config_file: Some(file.clone()), cluster: Some(config.cluster.name) })
+        let secret_file = Some(config.auth.secret_file);
+        Ok(Self { path, config_file: Some(file.clone()), cluster: Some(config.cluster.name), secret_file })
     }
 }
 

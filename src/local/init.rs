@@ -108,6 +108,10 @@ uri = "longshore://127.0.0.1:8139;transport=tls"
 
 [api]
 listen = "127.0.0.1:8138"           # for API clients with a token (longshore token create); the local CLI uses a Unix socket instead
+
+# A snapshot every hour. Copy them to another machine: with control.secret, they restore the whole cluster.
+[snapshots]
+folder = "{data}/snapshots"
 "#
     )
 }
@@ -144,6 +148,7 @@ fn next_steps(dir: &Path) -> String {
     format!(
         "\
 Wrote control.toml, worker.toml, control.secret, worker.secret, client.secret and verifiers.json to {dir}
+Keep a copy of control.secret on another machine: a snapshot needs it to restore your secrets.
 
 Try it on this machine, each command in its own terminal, as the same user:
   {binary} run -c {dir}/control.toml --bootstrap     # creates the cluster unless one exists, so it is safe to repeat
@@ -173,6 +178,7 @@ mod tests {
             let config = longshore_config::load(&args.dir.join(name), std::iter::empty()).unwrap();
             assert_eq!(config.cluster.name, "prod");
             Secret::from_file(&config.auth.secret_file).unwrap();
+            assert_eq!(config.snapshots.dir, (name == "control.toml").then(|| args.dir.join("data/snapshots")));
         }
         let mode = std::fs::metadata(args.dir.join("worker.secret")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);

@@ -73,7 +73,7 @@ fn print_missing_key_advice(review: &RestoreReview) -> anyhow::Result<()> {
         return Ok(());
     }
     line(
-        "\nSnapshots do not contain the secret key. After step 2, run `longshore secret key load FILE`.\n\
+        "\nThis state lacks a secret key. After step 2, run `longshore secret key load FILE`.\n\
           Without that file, running tasks keep their secrets, but these must be set again:",
     )?;
     for secret in &review.secrets_without_key {

@@ -72,7 +72,7 @@ pub enum Key {
         /// Output file, or - for standard output
         file: PathBuf,
     },
-    /// Load a saved key into a restored cluster
+    /// Load a saved key into a cluster whose snapshot lacked it
     Load {
         /// Key file, or - for standard input
         file: PathBuf,

@@ -30,6 +30,9 @@ pub struct Restore {
     pub file: PathBuf,
     #[command(flatten)]
     pub node: StoppedNode,
+    /// Restore even if the node's secret cannot decrypt the snapshot's secrets and webhooks
+    #[arg(long)]
+    pub force: bool,
 }
 
 /// The command-line arguments of `longshore recover`.

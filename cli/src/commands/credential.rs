@@ -1,5 +1,6 @@
 //! `longshore credential`: manages node credentials. Secrets are generated locally; the cluster gets only verifiers.
 
+use super::secret::key::generate_control_secret;
 use crate::args::credential::{Create, Credential, CredentialName, RoleName, Rotate};
 use crate::common::Remote;
 use crate::output::print_fields;
@@ -52,7 +53,7 @@ async fn create(remote: &Remote, args: Create) -> anyhow::Result<()> {
         RoleName::Client => Role::Client,
     };
     let name = args.name.map_or_else(|| generate_name(role, args.node.as_deref()), Ok)?;
-    let secret = Secret::generate();
+    let secret = generate_secret(remote, role).await?;
     let iterations = args.iterations;
     let verifier = derive_verifier(&secret, move |secret| make_verifier(secret, &name, role, iterations)).await?;
     let created = remote.api.call(credentials::CREATE, []).body(&NewCredential { verifier, node: args.node }).await?;
@@ -82,7 +83,7 @@ async fn rotate(remote: &Remote, name: &str) -> anyhow::Result<()> {
         CredentialRole::Client => Role::Client,
         CredentialRole::Other => anyhow::bail!("this release does not support the credential's role"),
     };
-    let secret = Secret::generate();
+    let secret = generate_secret(remote, role).await?;
     let owned_name = name.to_owned();
     let verifier =
         derive_verifier(&secret, move |secret| make_verifier_with_salt(secret, &owned_name, role, salt, iterations))
@@ -102,6 +103,10 @@ async fn rotate(remote: &Remote, name: &str) -> anyhow::Result<()> {
          The new secret"
     );
     print_secret(remote, added, &secret, &instructions)
+}
+
+async fn generate_secret(remote: &Remote, role: Role) -> anyhow::Result<Secret> {
+    if role == Role::Control { generate_control_secret(remote).await } else { Ok(Secret::generate()) }
 }
 
 /// The JSON output for a new secret: the API response, plus the locally generated secret.

@@ -40,6 +40,8 @@ pub struct BackupJson {
     size: u64,
     /// The number of nodes, apps, keys and other objects in the snapshot.
     counts: Counts,
+    /// Whether some secrets or webhooks can be restored only with a key from `secret key save`.
+    key_missing: bool,
     missing_archives: Vec<Digest>,
     archives: Vec<Archive>,
 }
@@ -70,10 +72,25 @@ pub(crate) async fn save(remote: &Remote, file: &Path, no_archives: bool) -> any
     if let Some(dir) = dir {
         dir.retain(&needed).with_context(|| format!("cannot remove old archives from {}", dir.0.display()))?;
     }
+    let backup = Backup { summary, missing };
     if !is_stdout {
-        print(&Backup { summary, missing }, file, remote.format, "saved")?;
+        print(&backup, file, remote.format, "saved")?;
     }
-    result
+    result.and_then(|()| check_keys(&backup.summary))
+}
+
+/// Fails if the control nodes could not add a needed key. Before 0.10.0, they added none, and the key was saved apart.
+fn check_keys(summary: &Summary) -> anyhow::Result<()> {
+    ensure!(
+        summary.wrapped_keys.is_none() || has_all_keys(summary),
+        "the snapshot lacks the key of some secrets or webhooks, because the cluster lacked it. Run `longshore secret \
+         key load FILE`, or store those values again, and save a new snapshot"
+    );
+    Ok(())
+}
+
+fn has_all_keys(summary: &Summary) -> bool {
+    summary.included_keys() == summary.needed_keys
 }
 
 /// Sends `call`, and writes the response body to `out`.
@@ -96,10 +113,16 @@ pub(crate) fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
     // Without an archive directory, this is a state-only backup and missing archives are not an error.
     let invalid: Vec<String> =
         if dir.0.exists() { missing.iter().map(Digest::to_string).collect() } else { Vec::new() };
-    let status = if missing.is_empty() { "is complete" } else { "lacks archives" };
-    print(&Backup { summary, missing }, file, format, status)?;
+    let status = match (missing.is_empty(), has_all_keys(&summary)) {
+        (true, true) => "is complete",
+        (true, false) => "lacks the key of its secrets",
+        (false, true) => "lacks archives",
+        (false, false) => "lacks archives, and the key of its secrets",
+    };
+    let backup = Backup { summary, missing };
+    print(&backup, file, format, status)?;
     ensure!(invalid.is_empty(), "{}: these archives are missing or corrupt: {}", dir.0.display(), invalid.join(", "));
-    Ok(())
+    check_keys(&backup.summary)
 }
 
 /// Returns the archive directory of a snapshot file, following symlinks such as `latest.snap`.
@@ -147,8 +170,22 @@ pub fn format_counts(counts: &Counts) -> String {
 }
 
 pub fn to_json(Backup { summary, missing }: &Backup) -> BackupJson {
-    let Summary { cluster, cluster_id, index, term, kv_revision, taken_ms, size, counts, archives } = summary.clone();
+    let Summary { cluster, cluster_id, index, term, kv_revision, taken_ms, size, counts, archives, .. } =
+        summary.clone();
+    let key_missing = !has_all_keys(summary);
     let archives = archives.into_iter().map(|(digest, size)| Archive { digest, size }).collect();
     let missing_archives = missing.clone();
-    BackupJson { cluster, cluster_id, index, term, kv_revision, taken_ms, size, counts, missing_archives, archives }
+    BackupJson {
+        cluster,
+        cluster_id,
+        index,
+        term,
+        kv_revision,
+        taken_ms,
+        size,
+        counts,
+        key_missing,
+        missing_archives,
+        archives,
+    }
 }

@@ -440,7 +440,7 @@ impl CoreComponents {
 
     /// Spawns the loops that react to the replicated state, and the loops that act while this node is the leader.
     fn spawn_loops(&self, dependents: &DependentComponents) {
-        let lifecycle = &self.lifecycle;
+        let (lifecycle, keys, schedule) = (&self.lifecycle, &dependents.secret_keys, self.snapshot_schedule.clone());
         lifecycle.spawn("disk watch", self.disk.clone().run());
         lifecycle.spawn("quorum watch", dependents.problems.diagnostics.quorum.clone().run(self.group.clone()));
         lifecycle.spawn("credential loop", dependents.live_sessions.clone().run());
@@ -465,18 +465,14 @@ impl CoreComponents {
         lifecycle.spawn("queue loop", queue.run());
         let registration_loop = consensus::maintain_registration(self.group.clone(), self.registration.clone());
         lifecycle.spawn("registration loop", registration_loop);
-        LeaderContext::new(self.group.clone(), self.peers.clone(), self.timers.clone()).spawn(
-            lifecycle,
-            self.dial.clone(),
-            &dependents.secret_keys,
-            dependents.problems.clone(),
-        );
+        let leader = LeaderContext::new(self.group.clone(), self.peers.clone(), self.timers.clone());
+        leader.spawn(lifecycle, self.dial.clone(), keys, dependents.problems.clone());
         let members_file_loop = consensus::persist_members(self.dir.clone(), self.group.clone());
         let audit_loop =
             audit::run(self.group.clone(), self.registration.node, self.dir.clone(), lifecycle.stop_token().clone());
         lifecycle.spawn_graceful("audit loop", audit_loop);
         lifecycle.spawn("members file", members_file_loop);
-        lifecycle.spawn("snapshots", self.snapshot_schedule.clone().run(self.group.clone(), self.blobs.clone()));
+        lifecycle.spawn("snapshots", schedule.run(self.group.clone(), self.blobs.clone(), keys.clone()));
     }
 }
 

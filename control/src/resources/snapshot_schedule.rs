@@ -8,6 +8,7 @@ use super::blobs::Blobs;
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::options::SnapshotOptions;
+use crate::secret_keys::SecretKeys;
 use longshore_api::snapshots::SnapshotSchedule;
 use longshore_archive::ArchiveDir;
 use longshore_state::State;
@@ -76,7 +77,7 @@ impl Schedule {
     }
 
     /// Saves snapshots forever. The first interval starts at the newest existing file.
-    pub(crate) async fn run(self, group: Group, blobs: Blobs) {
+    pub(crate) async fn run(self, group: Group, blobs: Blobs, keys: SecretKeys) {
         let Some(config) = self.0.config.clone() else { return pending().await };
         let newest = match self.newest_snapshot(&config.dir) {
             Ok(file) => Ok(Some(file)),
@@ -86,7 +87,7 @@ impl Schedule {
         self.record_result(newest);
         loop {
             sleep(self.time_until_due(&config)).await;
-            let result = self.save(&group, &config, blobs.clone()).await;
+            let result = self.save(&group, &config, blobs.clone(), &keys).await;
             self.record_result(result.map(Some));
             if self.0.last_result.lock().unwrap_or_else(PoisonError::into_inner).incomplete.is_some() {
                 // The store replaces a corrupt archive once it has noticed it.
@@ -125,10 +126,17 @@ impl Schedule {
         }
     }
 
-    async fn save(&self, group: &Group, config: &SnapshotOptions, blobs: Blobs) -> io::Result<PathBuf> {
+    async fn save(
+        &self,
+        group: &Group,
+        config: &SnapshotOptions,
+        blobs: Blobs,
+        keys: &SecretKeys,
+    ) -> io::Result<PathBuf> {
         group.read_index().await.map_err(|failure| io::Error::other(failure.to_string()))?;
         super::tickets::ensure_ticket_key(group).await;
         let (state, applied) = group.state_with_position();
+        let keys = keys.wrap_on_all_nodes().await.map_err(|failure| io::Error::other(failure.to_string()))?;
         // A version exists once a majority has its archive, so this node may still be fetching it.
         let (archives, mut arrivals) = (state.flows().apps().blobs(), blobs.subscribe_arrivals());
         let complete = arrivals.wait_for(|_| archives.keys().all(|digest| blobs.contains(digest)));
@@ -145,10 +153,10 @@ impl Schedule {
             let previous = this.newest_snapshot(&config.dir).ok().map(|file| ArchiveDir::for_snapshot(&file));
             let shortfall = |bytes| blobs.disk().shortfall(&config.dir, bytes);
             let mut size = ByteCount(0);
-            saved_snapshot::write(&state, applied, &mut size)?;
+            saved_snapshot::write(&state, applied, &keys, &mut size)?;
             let displaced = this.make_room(&config, shortfall(size.0)).map_err(with_dir_context)?;
             // Write the state first: archives can be deployed again, and must not use up the space that it needs.
-            saved_snapshot::write_file(&state, applied, &config.dir, &name).map_err(with_dir_context)?;
+            saved_snapshot::write_file(&state, applied, &keys, &config.dir, &name).map_err(with_dir_context)?;
             let sources = Vec::from_iter([blobs.archive_dir()].into_iter().chain(previous));
             let incomplete =
                 save_archives(&state, &sources, &ArchiveDir::for_snapshot(&file), &shortfall).or(displaced);

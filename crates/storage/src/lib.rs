@@ -4,7 +4,7 @@
 //! DATA_DIR/node-id, lock, members      data_dir, quarantine
 //!         /log/*.seg                   log
 //!         /snapshots/*.snap            snapshots
-//!         /secret.key                  secret_keys
+//!         /secret.key, wrapped-keys    secret_keys
 //! ```
 //!
 //! The crate also creates the data directory of a new group, from a saved snapshot or from the data of a stopped node.
@@ -39,5 +39,5 @@ pub use new_group::{NewGroup, NewGroupError};
 pub use quarantine::{quarantine_after_corruption, quarantine_data, write_members};
 pub use recovery::{NodeDataSummary, RecoverError, inspect, recover};
 pub use restored::{RestoreReview, ValidCredential, ValidToken, finish_restore, is_restored};
-pub use secret_keys::SecretKey;
+pub use secret_keys::{SecretKey, WrappedKeys};
 pub use snapshots::{PartialSnapshot, PartialSnapshotId, SnapshotFile, SnapshotFileError, SnapshotMetadata, Snapshots};

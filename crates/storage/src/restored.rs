@@ -1,7 +1,7 @@
 //! The follow-up to a restore: the report that the operator must review, and a marker for the node's first start.
 
 use crate::durable;
-use crate::secret_keys::SecretKey;
+use crate::secret_keys::{SecretKey, WrappedKeys};
 use longshore_state::{Scope, Sealed, State, StoredTarget};
 use longshore_wire::{NodeId, Role};
 use serde::Serialize;
@@ -51,7 +51,9 @@ pub struct ValidCredential {
 
 impl RestoreReview {
     pub(crate) fn from_state(state: &State, dir: &Path, now_ms: u64) -> Self {
-        let key_ids: Vec<u64> = SecretKey::read_all(dir).iter().flatten().map(SecretKey::id).collect();
+        let mut key_ids: Vec<u64> = SecretKey::read_all(dir).iter().flatten().map(SecretKey::id).collect();
+        let staged = WrappedKeys::staged(dir).ok().flatten().unwrap_or_default();
+        key_ids.extend(staged.iter().flat_map(|wrapped| &wrapped.ids));
         let lacks_key = |sealed: &Sealed| !key_ids.contains(&sealed.key);
         let secrets = state.flows().secrets().iter().filter(|secret| secret.value.as_ref().is_some_and(lacks_key));
         let webhooks = state

@@ -1,18 +1,20 @@
 //! Saved snapshots: the whole state as one file, for backups.
 //!
-//! The format is that of the snapshots in a data directory, plus the time at which the snapshot was taken. The file
-//! contains the verifiers of all credentials and every value in the key-value store, but no app archives. A file is
-//! reported as intact only after it has been read completely.
+//! The format is that of the snapshots in a data directory, plus the time at which the snapshot was taken and the
+//! wrapped secret keys. The file contains the verifiers of all credentials and every value in the key-value store, but
+//! no app archives. A file is reported as intact only after it has been read completely.
 
 use crate::data_dir::{self, DataDirError};
 use crate::durable;
 use crate::entry::{Members, Position};
 use crate::new_group::{self, NewGroup, NewGroupError};
+use crate::secret_keys::WrappedKeys;
 use crate::snapshots::SnapshotMetadata;
 use longshore_state::snapshot::{self, SnapshotError};
-use longshore_state::{Counts, State};
+use longshore_state::{Counts, State, StoredTarget};
 use longshore_wire::{ClusterId, Digest};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read as _, Write};
 use std::path::{Path, PathBuf};
@@ -59,6 +61,8 @@ struct SavedMetadata {
     /// Lets a release that cannot decode the state still save the snapshot and its archives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     contents: Option<Contents>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    wrapped_keys: Option<Vec<WrappedKeys>>,
 }
 
 /// A description of the state, stored in a saved snapshot's metadata. The fields are those of `Summary`.
@@ -72,23 +76,43 @@ struct Contents {
     kv_revision: u64,
     /// The digest and size in bytes of each archive that the installed apps need.
     archives: Vec<(Digest, u64)>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    needed_keys: BTreeSet<u64>,
 }
 
 impl Contents {
     fn from_state(state: &State) -> Option<Self> {
+        let secrets = state.flows().secrets().iter().filter_map(|secret| secret.value.as_ref());
+        let webhooks = state.webhooks().iter().filter_map(|webhook| match &webhook.target {
+            StoredTarget::Sealed(sealed) => Some(sealed),
+            _ => None,
+        });
         state.cluster().map(|cluster| Self {
             cluster: cluster.name.clone(),
             cluster_id: cluster.id,
             counts: state.counts(),
             kv_revision: state.kv_revision(),
             archives: state.flows().apps().blobs().into_iter().collect(),
+            needed_keys: secrets.chain(webhooks).map(|sealed| sealed.key).collect(),
         })
     }
 
     fn into_summary(self, metadata: &SavedMetadata, size: u64) -> Summary {
-        let Self { cluster, cluster_id, counts, kv_revision, archives } = self;
+        let Self { cluster, cluster_id, counts, kv_revision, archives, needed_keys } = self;
         let (index, term) = metadata.applied.map_or((0, 0), |position| (position.index, position.term));
-        Summary { cluster, cluster_id, index, term, taken_ms: metadata.taken_ms, counts, kv_revision, archives, size }
+        Summary {
+            cluster,
+            cluster_id,
+            index,
+            term,
+            taken_ms: metadata.taken_ms,
+            counts,
+            kv_revision,
+            archives,
+            needed_keys,
+            wrapped_keys: metadata.wrapped_keys.clone(),
+            size,
+        }
     }
 }
 
@@ -110,8 +134,20 @@ pub struct Summary {
     pub kv_revision: u64,
     /// The archives that the installed apps need, with their sizes in bytes.
     pub archives: Vec<(Digest, u64)>,
+    /// The ids of the keys that encrypt the current secrets and the webhooks.
+    pub needed_keys: BTreeSet<u64>,
+    /// `None` for a file that was saved before 0.10.0, or copied from a data directory.
+    pub wrapped_keys: Option<Vec<WrappedKeys>>,
     /// The file size in bytes.
     pub size: u64,
+}
+
+impl Summary {
+    /// The ids of the needed keys that the snapshot has.
+    pub fn included_keys(&self) -> BTreeSet<u64> {
+        let wrapped = self.wrapped_keys.iter().flatten().flat_map(|wrapped| &wrapped.ids);
+        wrapped.copied().filter(|id| self.needed_keys.contains(id)).collect()
+    }
 }
 
 fn now_ms() -> u64 {
@@ -123,7 +159,7 @@ fn now_ms() -> u64 {
 ///
 /// # Errors
 /// If writing to `out` fails.
-pub fn write(state: &State, applied: Option<Position>, out: &mut impl Write) -> io::Result<()> {
+pub fn write(state: &State, applied: Option<Position>, keys: &[WrappedKeys], out: &mut impl Write) -> io::Result<()> {
     let members = Members::default();
     let metadata = SavedMetadata {
         applied,
@@ -131,6 +167,7 @@ pub fn write(state: &State, applied: Option<Position>, out: &mut impl Write) -> 
         members_at: None,
         taken_ms: Some(now_ms()),
         contents: Contents::from_state(state),
+        wrapped_keys: Some(keys.to_vec()),
     };
     snapshot::write(state, &longshore_wire::encode(&metadata), out)
 }
@@ -139,8 +176,14 @@ pub fn write(state: &State, applied: Option<Position>, out: &mut impl Write) -> 
 ///
 /// # Errors
 /// On an I/O error.
-pub fn write_file(state: &State, applied: Option<Position>, dir: &Path, name: &str) -> io::Result<()> {
-    durable::replace_file(dir, name, |out| write(state, applied, out))
+pub fn write_file(
+    state: &State,
+    applied: Option<Position>,
+    keys: &[WrappedKeys],
+    dir: &Path,
+    name: &str,
+) -> io::Result<()> {
+    durable::replace_file(dir, name, |out| write(state, applied, keys, out))
 }
 
 /// Reads and verifies a saved snapshot. If it has a newer feature level, only the checksums are verified.
@@ -173,6 +216,8 @@ pub async fn restore(path: &Path, data_dir: &Path) -> Result<(Summary, NewGroup)
         _ => (),
     }
     let _lock = data_dir::lock(data_dir)?;
+    let keys = summary.wrapped_keys.as_deref().unwrap_or_default();
+    WrappedKeys::stage(data_dir, keys).map_err(|cause| SavedSnapshotError::Io { path: data_dir.to_owned(), cause })?;
     let group = new_group::create(data_dir, state, meta, None).await?;
     Ok((summary, group))
 }

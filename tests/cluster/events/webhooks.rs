@@ -200,17 +200,13 @@ fn a_restored_cluster_sends_its_backlog_and_reports_a_gap() {
     let cli = single.cli();
     wait_feature_level(&cli);
     receiver.add(&cli, "ops", "token.created", "503");
-    let [snapshot, key, data] =
-        ["backup", "key", "restored"].map(|name| single.dir.path().join(name).display().to_string());
+    let [snapshot, data] = ["backup", "restored"].map(|name| single.dir.path().join(name).display().to_string());
     cli.text(&["token", "create", "saved", "--scope", "read"]);
     cli.text(&["snapshot", "save", &snapshot]);
-    cli.text(&["secret", "key", "save", &key]);
     cli.text(&["token", "create", "lost", "--scope", "read"]);
     cli.text(&["snapshot", "restore", &snapshot, "--data", &data]);
     single.restart_on(data.as_ref());
     receiver.set_mode("ops", "200");
-    wait_listed(&single.cli(), "ops", |entry| entry["error"].to_string().contains("secret key load"));
-    single.cli().text(&["secret", "key", "load", &key]);
 
     let messages = receiver.wait("ops", "200", |messages| messages.last().is_some_and(|last| last["gap"].is_object()));
     let last = &messages[messages.len() - 1..];

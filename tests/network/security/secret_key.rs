@@ -1,9 +1,10 @@
-//! The key that encrypts secrets can be rotated, and its backup never loses a key.
+//! The key that encrypts secrets can be rotated, is restored with a snapshot, and its backup never loses a key.
 
 use crate::harness::apps;
 use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{Cli, Process, stderr, wait_for};
 use crate::harness::secrets::{assert_nowhere, files_with, put, wait_task};
+use longshore_storage::{SecretKey, saved_snapshot};
 use serde_json::{Value, json};
 use std::fs;
 
@@ -12,13 +13,15 @@ fn path(cluster: &Cluster, name: &str) -> String {
     cluster.dir.path().join(name).to_str().unwrap().to_owned()
 }
 
-/// Replaces the cluster with one control node that is restored from a snapshot, and has no keys.
+/// Replaces the cluster with one control node that is restored from a snapshot, and has no keys, as with a snapshot
+/// of 0.9.0.
 fn restore(cluster: &mut Cluster, snapshot: &str) {
     cluster.controls.iter_mut().for_each(Process::kill);
     let data = path(cluster, "control-1");
     fs::remove_dir_all(&data).unwrap();
     let cli = cluster.cli(0);
     cli.text(&["snapshot", "restore", snapshot, "--data", &data]);
+    fs::remove_file(format!("{data}/wrapped-keys")).unwrap();
     cluster.controls[0].start(&[]);
     wait_for("the restored node", || cli.try_json(&["secret", "list"]));
 }
@@ -48,6 +51,69 @@ fn start_shop(cluster: &Cluster) {
     fs::write(dir.join("app.toml"), toml + "secrets = ['db']\nenv.DB = '{{ secrets.db }}'\n").unwrap();
     cluster.cli(0).text(&["app", "deploy", dir.to_str().unwrap()]);
     cluster.cli(0).text(&["flow", "start", "shop", "--name", "shop", "--on", "all", "--min-ready=1s"]);
+}
+
+#[test]
+fn any_later_control_secret_restores_the_secrets_of_a_snapshot() {
+    let mut cluster = Cluster::start_single(1);
+    let cli = cluster.cli(0);
+    let [snapshot, key, data, config] =
+        ["saved.snap", "saved.key", "control-1", "control-1.toml"].map(|name| path(&cluster, name));
+    put(&cli, &["shop/db"], "password");
+    cli.text(&["secret", "key", "rotate"]);
+    cli.text(&["snapshot", "save", &snapshot]);
+    assert!(cli.text(&["snapshot", "verify", &snapshot]).contains("is complete"));
+    cli.text(&["secret", "key", "save", &key]);
+    for key in SecretKey::parse_all(&fs::read_to_string(&key).unwrap()) {
+        assert_nowhere(snapshot.as_ref(), &key.0);
+        assert_nowhere(snapshot.as_ref(), key.to_line().trim().as_bytes());
+    }
+    let rotated = cli.text(&["credential", "rotate", "control"]);
+    cluster.controls[0].kill();
+    fs::remove_dir_all(&data).unwrap();
+
+    let secret_file = cluster.secrets_dir().join("control.secret");
+    fs::write(&secret_file, "the secret of another cluster").unwrap();
+    let refused = cli.run(&["snapshot", "restore", &snapshot, "-c", &config]);
+    assert!(refused.status.code() == Some(4) && stderr(&refused).contains("that control-1 had"), "{refused:?}");
+    fs::write(&secret_file, rotated).unwrap();
+    cli.text(&["snapshot", "restore", &snapshot, "-c", &config]);
+    cluster.controls[0].start(&[]);
+    wait_for("the restored node", || cli.try_json(&["secret", "list"]));
+    start_shop(&cluster);
+    apps::wait_logs(&cli, &["shop"], "has password");
+}
+
+#[test]
+fn scheduled_snapshot_of_a_node_with_its_own_secret_is_restored_with_that_of_init() {
+    let mut cluster = Cluster::start(0, Reachability::All);
+    let cli = cluster.cli(0);
+    let [secret, folder, data, config] =
+        ["own.secret", "saved", "control-1", "control-1.toml"].map(|name| path(&cluster, name));
+    fs::write(&secret, cli.text(&["credential", "create", "control", "--name", "own", "--iterations", "4096"]))
+        .unwrap();
+    cli.text(&["secret", "key", "rotate"]);
+    put(&cli, &["shop/db"], "password");
+    cluster.controls[2].kill();
+    cluster.controls[2] = Process::new("control-3", path(&cluster, "control-3.toml").into())
+        .with_env("LONGSHORE_AUTH__CREDENTIAL", "own")
+        .with_env("LONGSHORE_AUTH__SECRET_FILE", &secret)
+        .with_env("LONGSHORE_SNAPSHOTS__FOLDER", &folder)
+        .with_env("LONGSHORE_SNAPSHOTS__EVERY", "1s");
+    cluster.controls[2].start(&[]);
+    let snapshot = wait_for("a snapshot with the keys of all nodes", || {
+        let status = cluster.cli(2).get("/v1/cluster")?;
+        let file = status["saved_snapshots"]["file"].as_str().ok_or_else(|| status.to_string())?;
+        let wrapped = saved_snapshot::verify(file.as_ref()).unwrap().wrapped_keys.unwrap_or_default();
+        if wrapped.len() == 3 { Ok(file.to_owned()) } else { Err(format!("{wrapped:?}")) }
+    });
+
+    cluster.controls.iter_mut().for_each(Process::kill);
+    fs::remove_dir_all(&data).unwrap();
+    cli.text(&["snapshot", "restore", &snapshot, "-c", &config]);
+    cluster.controls[0].start(&[]);
+    wait_for("the restored node", || cli.try_json(&["secret", "list"]));
+    assert_eq!(list(&cli, "key_missing"), [false]);
 }
 
 #[test]

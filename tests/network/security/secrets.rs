@@ -248,15 +248,23 @@ fn secret_survives_an_offline_boot_and_restore_lists_secrets_without_a_key() {
 
     let data = dir.join("control-1");
     fs::remove_dir_all(&data).unwrap();
-    let output = cli.text(&["snapshot", "restore", &snapshot, "--data", data.to_str().unwrap()]);
-    for line in ["secret put shop/db\n", "secret put other/token --where 'site=a'\n", "webhook add ops"] {
-        assert!(output.contains(line), "{output}");
-    }
+    cli.text(&["snapshot", "restore", &snapshot, "--data", data.to_str().unwrap()]);
+    // As with a snapshot of 0.9.0, which has no keys.
+    fs::remove_file(data.join("wrapped-keys")).unwrap();
     cluster.controls[0].start(&[]);
     let missing = || -> Result<Value, String> {
         Ok(cli.try_json(&["secret", "list"])?.as_array().unwrap().iter().map(|it| it["key_missing"].clone()).collect())
     };
     assert_eq!(wait_for("the list", missing), json!([true, true]));
+    let [keyless, other_data] = ["keyless.snap", "other"].map(|name| dir.join(name).to_str().unwrap().to_owned());
+    for command in ["save", "verify"] {
+        let output = cli.run(&["snapshot", command, &keyless]);
+        assert!(output.status.code() == Some(1) && stderr(&output).contains("lacks the key"), "{output:?}");
+    }
+    let output = cli.text(&["snapshot", "restore", &keyless, "--data", &other_data]);
+    for line in ["secret put shop/db\n", "secret put other/token --where 'site=a'\n", "webhook add ops"] {
+        assert!(output.contains(line), "{output}");
+    }
     assert!(stderr(&cli.run(&["webhook", "test", "ops"])).contains("secret key load"));
     // A worker restarts a task from its local copy of the secret. A task without a copy stays pending.
     cli.text(&["task", "restart", &tasks[0]]);

@@ -83,6 +83,11 @@ impl Keyring {
         &self.0.credential
     }
 
+    /// Returns the current secret.
+    pub fn secret(&self) -> Secret {
+        self.0.secret()
+    }
+
     /// Returns a hash that identifies the current secret in local files. The hash is cheap to compute, so it must not
     /// be sent to a peer if the secret is guessable.
     pub fn fingerprint(&self) -> Digest {

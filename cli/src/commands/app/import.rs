@@ -48,12 +48,14 @@ pub(super) async fn run(remote: &Remote, args: &Import) -> anyhow::Result<()> {
         }
     }
     report.app_toml = app_toml.additions().to_vec();
-    let has_new_key = !args.dry_run && store.write(&pending, &app_toml).await?;
+    if !args.dry_run {
+        store.write(&pending, &app_toml).await?;
+    }
     remote.print(&report, Report::print)?;
     for option in choices.unused(found.sites.iter().filter_map(|site| site.differences().ok())) {
         output::warn(Some(&format!("{option} matches nothing that was imported")));
     }
-    report.advise(has_new_key);
+    report.advise();
     match report.sites.iter().filter(|site| site.error.is_some()).count() {
         0 => Ok(()),
         failed => {

@@ -92,11 +92,6 @@ fn print_stored(stored: &SecretStored, args: &Put) -> anyhow::Result<()> {
     if stored.workers == Some(0) {
         output::message("no worker matches yet: only labels from `longshore node label` or a join token are matched");
     }
-    if stored.new_key && !stored.dry_run {
-        output::message(
-            "snapshots do not contain the key that encrypts this secret; back up the key once: longshore secret key save FILE",
-        );
-    }
     Ok(())
 }
 

@@ -30,10 +30,6 @@ pub(in crate::leader) async fn run(mut leader: LeaderContext, keys: SecretKeys) 
                 sleep(RETRY_DELAY).await;
                 break;
             }
-            tracing::warn!(
-                webhook = webhook.name,
-                "a webhook is now encrypted; restoring a snapshot requires the key from `longshore secret key save`"
-            );
         }
     }
 }

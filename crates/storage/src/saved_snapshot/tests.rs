@@ -40,7 +40,7 @@ fn position(index: u64) -> Position {
 /// Writes the test cluster's state to `saved.snap` in `dir`, and returns the file's path.
 fn save_snapshot(dir: &Path) -> PathBuf {
     let path = dir.join("saved.snap");
-    write(&state(), Some(position(9)), &mut File::create(&path).unwrap()).unwrap();
+    write(&state(), Some(position(9)), &[], &mut File::create(&path).unwrap()).unwrap();
     path
 }
 
@@ -67,7 +67,7 @@ fn a_snapshot_of_a_newer_level_verifies_but_does_not_load() {
     cluster.level = longshore_wire::level::CURRENT + 1;
     let head = std::collections::BTreeMap::from([("head", Head { cluster: Some(cluster), ..Head::default() })]);
     state.edit(9, &snapshot::Edit::Put(longshore_wire::encode(&head))).unwrap().unwrap();
-    write(&state, Some(position(9)), &mut bytes).unwrap();
+    write(&state, Some(position(9)), &[], &mut bytes).unwrap();
     fs::write(&file, &bytes).unwrap();
     assert_eq!(verify(file.path()).unwrap().counts, state.counts());
     assert!(load(file.path()).unwrap_err().to_string().contains("too new"));

@@ -105,7 +105,7 @@ impl Report {
     }
 
     /// Says what remains to be done.
-    pub(super) fn advise(&self, has_new_key: bool) {
+    pub(super) fn advise(&self) {
         if !self.offline.is_empty() {
             let workers = format_names(&Vec::from_iter(self.offline.iter().cloned()));
             warn(Some(&format!("not connected: {workers}; repeat this command when they are back")));
@@ -122,11 +122,6 @@ impl Report {
         if self.sites.iter().any(|site| !site.secrets.is_empty()) {
             output::message(
                 "only the imported sites use the new secrets; any other site gets the values in the app's files",
-            );
-        }
-        if has_new_key {
-            output::message(
-                "the cluster has created its key for secrets; back it up with `longshore secret key save FILE`",
             );
         }
         if self.dry_run {

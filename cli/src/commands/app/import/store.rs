@@ -87,9 +87,8 @@ impl<'a> Store<'a> {
         Ok(writes)
     }
 
-    /// Writes each thing before whatever refers to it. All files are staged first, so a full disk changes nothing. Returns
-    /// whether the cluster has made its key for these secrets.
-    pub(super) async fn write(mut self, pending: &[Writes], app_toml: &AppToml) -> anyhow::Result<bool> {
+    /// Writes each thing before whatever refers to it. All files are staged first, so a full disk changes nothing.
+    pub(super) async fn write(mut self, pending: &[Writes], app_toml: &AppToml) -> anyhow::Result<()> {
         let templates = app_toml.templates.iter().filter(|(path, _)| !self.root.join(path).exists());
         let mut files = Vec::from_iter(templates.map(|(path, text)| (self.root.join(path), text.as_bytes(), 0o644)));
         let text = app_toml.text();
@@ -107,11 +106,10 @@ impl<'a> Store<'a> {
             Ok((self.stage(content, mode).with_context(|| format!("cannot write {}", path.display()))?, path))
         });
         let staged: Vec<(_, PathBuf)> = staged.collect::<anyhow::Result<_>>()?;
-        let mut has_new_key = false;
         for Writes { selector, secrets, .. } in pending {
             for (name, value) in secrets {
                 if self.stored.insert((name.clone(), None)) {
-                    has_new_key |= self.put(name, &SecretScope::default(), UNUSED_VALUE).await?.new_key;
+                    self.put(name, &SecretScope::default(), UNUSED_VALUE).await?;
                 }
                 self.put(name, &SecretScope { selector: selector.clone(), ..SecretScope::default() }, value).await?;
             }
@@ -120,7 +118,7 @@ impl<'a> Store<'a> {
             let moved = fs::create_dir_all(path.parent().unwrap_or(self.root)).and_then(|()| Ok(temp.persist(&path)?));
             moved.with_context(|| format!("cannot write {}", path.display()))?;
         }
-        Ok(has_new_key)
+        Ok(())
     }
 
     /// Writes a temporary file, which packing ignores.
