@@ -379,7 +379,7 @@ responses! {
         /// After a purge, the number of workers that have not confirmed it yet.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub workers_pending: Option<usize>,
-        /// How many days the set-aside data is retained.
+        /// How many days a cluster of 0.9.0 or earlier retains the data. Otherwise `null`: it stays until it is removed.
         pub retention_days: Option<u64>,
         /// A warning that lists the workers whose release deletes unused data on a timer.
         pub data_warning: Option<String>,

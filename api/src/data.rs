@@ -75,7 +75,7 @@ responses! {
         pub copy: Option<u64>,
         /// The directory's path on the worker.
         pub path: String,
-        /// When a set-aside copy will be deleted, in Unix milliseconds; `null` if it is never deleted automatically.
+        /// When a cluster of 0.9.0 or earlier deletes a set-aside copy, in Unix milliseconds. Otherwise `null`.
         pub expires: Option<u64>,
         /// Set if this is one topic of the app's outbox. `instance` is then `APP/outbox/TOPIC`.
         #[serde(skip_serializing_if = "Option::is_none")]

@@ -47,6 +47,8 @@ def recorded_shapes(newest):
     for fixtures in (fixtures for release, fixtures in RELEASES.items() if release <= newest):
         for step, words in load("shapes.json", fixtures).items():
             shapes[step] = shapes.get(step, set()) | words
+    # No copy has had an expiry since 0.10.0, so the field is always null.
+    shapes.get("data list", set()).discard("[].expires:number")
     return shapes
 
 

@@ -44,7 +44,7 @@ pub enum App {
         #[command(flatten)]
         read_options: ReadOptions,
     },
-    /// Remove an app that no instance uses; workers retain its data for 7 days
+    /// Remove an app that no instance uses; workers set its data aside
     Remove {
         #[command(flatten)]
         app: AppName,

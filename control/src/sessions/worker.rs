@@ -21,7 +21,6 @@ mod services;
 
 use super::admission::TicketSender;
 use super::credentials::unseal;
-use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
 use crate::resources::blobs::SendOptions;
@@ -305,8 +304,7 @@ impl WorkerSession {
     fn removals(&self, apps: &BTreeSet<String>) -> Result<Vec<Removal>, Failure> {
         self.connection().as_ref().ok_or_else(not_attached_failure)?;
         let state = self.context.attacher.group.state();
-        let now = now_ms();
-        Ok(apps.iter().flat_map(|app| state.flows().removals().of_app(app, now)).collect())
+        Ok(apps.iter().flat_map(|app| state.flows().removals().of_app(app)).collect())
     }
 
     /// Filters `apps` down to those whose data may be deleted. Only the owner responds, because its state is certain to
@@ -314,7 +312,7 @@ impl WorkerSession {
     fn removed_apps(&self, mut apps: Vec<String>) -> Result<Vec<String>, Failure> {
         self.connection().as_ref().ok_or_else(not_attached_failure)?;
         let state = self.context.attacher.group.state();
-        apps.retain(|app| state.flows().removals().may_delete_data(app, now_ms()));
+        apps.retain(|app| state.flows().removals().may_delete_data(app));
         Ok(apps)
     }
 

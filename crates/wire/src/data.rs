@@ -4,9 +4,6 @@ use crate::Labels;
 use crate::outbox::OutboxBacklog;
 use serde::{Deserialize, Serialize};
 
-/// How long an app's data is retained after `app remove`.
-pub const RETENTION_DAYS: u64 = 7;
-
 /// What happens to a flow's data directory while no task uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -106,9 +103,10 @@ pub struct Removal {
 #[serde(rename_all = "snake_case")]
 pub enum RemovalAction {
     /// Move the data out of use, but retain it so that it can still be restored.
+    ///
+    /// Control nodes up to 0.9.0 send `expire` after a week, which must not delete it either.
+    #[serde(alias = "expire")]
     SetAside,
-    /// Delete the data that this removal set aside.
-    Expire,
     /// Delete the data, including all older copies.
     Purge,
 }

@@ -8,7 +8,6 @@ use longshore_testkit::or_skip;
 use serde_json::Value;
 use std::fs;
 
-const HOUR_MS: u64 = 3_600_000;
 /// A task script that appends an `x` to a file in its data directory on each start.
 const COUNTER_SCRIPT: &str = "#!/bin/sh\nprintf x >>\"$LONGSHORE_DATA/file\"\nexec sleep 600\n";
 /// A task script that keeps filling its worker's disk whenever space becomes free.
@@ -46,20 +45,17 @@ fn data_is_deleted_only_by_a_command() {
     wait_files(&cli, &["worker-2:xx"]);
 
     run(&cli, "flow stop db --wait", 0);
-    assert!(run(&cli, "app remove db", 0).contains("7 days"));
+    assert!(run(&cli, "app remove db", 0).contains("until `longshore data remove` deletes it"));
     cli.text(&["app", "deploy", &app]);
     run(&cli, "flow start db --where name=worker-2 --wait", 0);
     wait_files(&cli, &["worker-2:x", "(worker-2:xx)"]);
     let copies = cli.json(&["data", "list"]);
-    let retention_ms = copies[1]["expires"].as_u64().unwrap() - copies[1]["last_used"].as_u64().unwrap();
-    assert!(copies[0]["expires"].is_null() && retention_ms.abs_diff(7 * 24 * HOUR_MS) < HOUR_MS, "{copies}");
-    let table = run(&cli, "data list", 0);
-    assert!(table.contains("EXPIRES") && table.contains("Z\n"), "{table}");
+    assert!(copies[1]["copy"].is_u64() && copies[1]["expires"].is_null(), "{copies}");
+    assert!(run(&cli, "data list", 0).contains("set aside"));
     run(&cli, "flow stop db --wait", 0);
     run(&cli, "data restore db --all", 0);
     run(&cli, "flow start db --on one --wait", 0);
     wait_files(&cli, &["worker-2:xxx", "(worker-2:x)"]);
-    assert!(run(&cli, "data list", 0).contains("never"), "a copy that a restore displaced must not expire");
 
     run(&cli, "node drain worker-2", 0);
     wait_for("the pin", || {

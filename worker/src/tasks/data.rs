@@ -252,12 +252,7 @@ impl DataStore {
             |removal: &&&Removal| record.revision < removal.revision || (removal.revision == 0 && !record.restored);
         let mut removals = removals.iter().filter(applies);
         let first_revision = removals.clone().map(|removal| removal.revision).min();
-        let set_aside_by = if entry.copy_id().is_some() { record.removal } else { first_revision };
-        let should_delete = removals.any(|removal| match removal.action {
-            RemovalAction::Purge => true,
-            RemovalAction::Expire => set_aside_by == Some(removal.revision),
-            RemovalAction::SetAside => false,
-        });
+        let should_delete = removals.any(|removal| removal.action == RemovalAction::Purge);
         match first_revision {
             _ if should_delete => self.delete(entry),
             Some(_) if entry.copy_id().is_none() => self.set_aside(entry, first_revision),

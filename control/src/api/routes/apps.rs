@@ -15,7 +15,6 @@ use longshore_archive::Inspection;
 use longshore_http::{ClientConnection, Input, Problem};
 use longshore_state::{Command, Reply, State};
 use longshore_wire::app::LARGE_FORMAT;
-use longshore_wire::data::RETENTION_DAYS;
 use longshore_wire::level::{IMAGES, SAFE_CHANGES};
 use longshore_wire::version::{MAX_MOUNTS_BYTES, VersionDetails};
 use longshore_wire::{Code, Failure};
@@ -134,7 +133,6 @@ async fn remove(api: Api, input: Input<1, RemoveAppQuery>) -> Result<AppRemoved,
         state.flows().apps().get(&app).ok_or_else(|| not_found(&app))?;
         api.group.propose_one(Command::RemoveApp { app }).await?;
         response.data = Some(RemovedData::SetAside);
-        response.retention_days = state.flows().nodes().tracks_data().then_some(RETENTION_DAYS);
         response.data_warning = expiry_warning(state.nodes().workers());
     }
     Ok(response)

@@ -1,7 +1,6 @@
 //! Requests and warnings about the apps' data directories on workers.
 
 use crate::api::Context;
-use crate::clock::now_ms;
 use crate::workers::FanOutRequest;
 use futures_util::StreamExt as _;
 use longshore_state::{Node, State};
@@ -34,7 +33,7 @@ pub(crate) fn fan_out_request(request: &DataRequest, caller: String, timeout: Du
 /// that have not confirmed it.
 pub(crate) async fn announce_removal(api: &Context, state: &State, app: &str, caller: String) -> usize {
     let worker_count = state.nodes().workers().count();
-    let Some(removal) = state.flows().removals().of_app(app, now_ms()).pop() else { return worker_count };
+    let Some(removal) = state.flows().removals().of_app(app).pop() else { return worker_count };
     let workers = state.nodes().workers().filter(|node| !node.is_disconnected()).map(|node| node.id).collect();
     let request = FanOutRequest { workers, ..fan_out_request(&DataRequest::Apply(removal), caller, PURGE_TIMEOUT) };
     let Ok(responses) = api.fan_out.collect_responses(request) else { return worker_count };

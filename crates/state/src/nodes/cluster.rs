@@ -60,12 +60,14 @@ pub struct AppRemoval {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Deletion {
-    /// The data is deleted at this Unix time in milliseconds.
+    /// Recorded below feature level 14, and treated as `Never`. Releases up to 0.9.0 delete the data at this Unix time
+    /// in milliseconds.
     At(u64),
     /// The data is deleted immediately.
     Purge,
-    /// A restore cancelled the deletion, so the data stays until an operator deletes it.
-    Cancelled,
+    /// The data stays until an operator deletes it.
+    #[serde(rename = "cancelled")]
+    Never,
 }
 
 /// The runs that workers have reported from the time between a snapshot and its restore.

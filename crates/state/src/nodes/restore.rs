@@ -72,7 +72,7 @@ impl Nodes {
         if let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut) {
             cluster.removed_apps.clear();
             for removal in &mut cluster.removals {
-                removal.deletion = Deletion::Cancelled;
+                removal.deletion = Deletion::Never;
             }
         }
     }

@@ -1,15 +1,13 @@
-//! Tests that tasks are placed with their data, and that removals delete data only when it is due.
+//! Tests that tasks are placed with their data, and that removals delete data only after a purge.
 
 use super::fixture::Fixture;
 use super::{commit, connected, id, register, start};
 use longshore_state::placement::Placer;
 use longshore_state::{Command, ControlNode, LEVEL, State, UpgradeOptions, UpgradeTarget};
-use longshore_wire::data::RemovalAction::{Expire, Purge, SetAside};
+use longshore_wire::data::RemovalAction::{Purge, SetAside};
 use longshore_wire::task::{NodeState, TaskStatus};
 use longshore_wire::{Code, NodeId, RequestId};
 use serde_json::json;
-
-const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
 
 #[test]
 fn restarted_instance_is_placed_with_its_data_unless_policy_is_scratch() {
@@ -208,22 +206,22 @@ fn instance_that_becomes_pinned_waits_for_its_data() {
 }
 
 #[test]
-fn data_is_deleted_after_a_week_or_a_purge_and_never_after_a_restore() {
-    let due = |state: &State, now| {
-        (state.flows().removals().of_app("app", now)[0].action, state.flows().removals().may_delete_data("app", now))
+fn data_is_deleted_only_after_a_purge_and_never_after_a_restore() {
+    let due = |state: &State| {
+        (state.flows().removals().of_app("app")[0].action, state.flows().removals().may_delete_data("app"))
     };
     let mut fixture = Fixture::new("keep");
     fixture.run(Command::RemoveApp { app: "app".into() });
     fixture.reload();
-    assert_eq!([due(&fixture.state, WEEK_MS - 1), due(&fixture.state, WEEK_MS)], [(SetAside, false), (Expire, true)]);
+    assert_eq!(due(&fixture.state), (SetAside, false));
     let removed = fixture.state.clone();
     fixture.run(Command::PurgeApp { app: "app".into() });
-    assert_eq!(due(&fixture.state, 0), (Purge, true));
+    assert_eq!(due(&fixture.state), (Purge, true));
     for mut state in [removed, fixture.state.clone()] {
         state.restore(state.applied() + 1, None, NodeId::from_u128(99), 1);
-        assert_eq!(due(&state, 2 * WEEK_MS), (SetAside, false));
+        assert_eq!(due(&state), (SetAside, false));
     }
     fixture.deploy("keep");
-    assert_eq!(due(&fixture.state, 0), (Purge, false), "a worker of 0.1.0 would delete the new data too");
-    assert!(fixture.state.flows().removals().of_app("app", 0)[0].redeployed);
+    assert_eq!(due(&fixture.state), (Purge, false), "a worker of 0.1.0 would delete the new data too");
+    assert!(fixture.state.flows().removals().of_app("app")[0].redeployed);
 }

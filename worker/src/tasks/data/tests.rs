@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::testing;
-use RemovalAction::{Expire, Purge, SetAside};
+use RemovalAction::{Purge, SetAside};
 use longshore_wire::data::{DataFilter, DataPolicy, DataSpec};
 use longshore_wire::data_transfer::DataLoad;
 use longshore_wire::{Code, RequestId, ShortId};
@@ -103,8 +103,8 @@ fn removal_applies_only_to_older_data() {
     apply_removal(&store, 10, SetAside);
     assert_eq!(contents(&store), ["(a)", "b"]);
     apply_removal(&store, 20, SetAside);
-    apply_removal(&store, 20, Expire);
-    assert_eq!(contents(&store), ["(a)"], "the first deletion was cancelled");
+    apply_removal(&store, 20, serde_json::from_str(r#""expire""#).unwrap());
+    assert_eq!(contents(&store), ["(a)", "(b)"], "the timer of an older control node deletes nothing");
     append(&store, &spec("db-1", 31, 30), "c");
     apply_removal(&store, 30, Purge);
     assert_eq!(contents(&store), ["c"]);
@@ -204,7 +204,7 @@ fn restore_sets_current_data_aside_and_is_idempotent() {
         store.in_use.send_replace(BTreeSet::new());
         for _ in 0..2 {
             assert_eq!(store.restore(&db_filter(), 15).unwrap().len(), 1);
-            apply_removal(&store, removed, if removed == 0 { SetAside } else { Expire });
+            apply_removal(&store, removed, SetAside);
             assert_eq!(contents(&store), ["(new)", "old"]);
         }
         assert_eq!(store.prepare(&Workload::from(&task)).unwrap(), user);

@@ -6,7 +6,6 @@ use crate::api::views::data::fan_out_request;
 use crate::api::views::lines::{LinesResponse, done, failed, pending, stream_lines};
 use crate::api::views::targets::{self, Targets};
 use crate::api::{Api, Context};
-use crate::clock::now_ms;
 use crate::workers::FanOutRequest;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -106,15 +105,14 @@ fn send_to_workers(
 
 /// Converts a worker's copy of an app's data to the API's type.
 fn describe(state: &State, node: NodeId, copy: DataCopy) -> DataFolder {
-    let DataCopy { app, instance, policy, size, last_used, in_use, copy, path, removal, outbox } = copy;
+    let DataCopy { app, instance, policy, size, last_used, in_use, copy, path, removal: _, outbox } = copy;
     let outbox = outbox.map(|backlog| longshore_problems::blockage::describe_outbox(state, node, &backlog));
-    let expires = removal.and_then(|revision| state.flows().removals().data_expiry(&app, revision, now_ms()));
     let policy = match policy {
         DataPolicy::Keep => "keep",
         DataPolicy::Scratch => "scratch",
         DataPolicy::Pinned => "pinned",
     };
-    DataFolder { app, instance, policy: policy.to_owned(), size, last_used, in_use, copy, path, expires, outbox }
+    DataFolder { app, instance, policy: policy.to_owned(), size, last_used, in_use, copy, path, expires: None, outbox }
 }
 
 /// Decodes a worker's reply and commits the data locations that it has deleted or restored, for the placer. Returns the
