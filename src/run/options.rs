@@ -271,6 +271,7 @@ pub(crate) fn worker_options(config: &Config, upgrades: Upgrader) -> anyhow::Res
         outbox_bytes: config.worker.outbox,
         metered: config.worker.metered,
         journal: config.worker.journal,
+        is_temporary: false,
         forward: config.worker.forward.clone(),
         shell: config.worker.shell,
         max_connections: config.worker.max_connections,

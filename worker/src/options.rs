@@ -59,6 +59,8 @@ pub struct Options {
     pub metered: bool,
     /// Whether tasks' output is copied to systemd's journal.
     pub journal: bool,
+    /// Whether `data_dir` is deleted when the worker has stopped. Such a worker adopts no project.
+    pub is_temporary: bool,
     /// Keepalive settings and limits for sessions.
     pub session: SessionOptions,
     /// Backoff between attempts to connect to the cluster.

@@ -131,6 +131,7 @@ pub(crate) async fn context(dir: &Path, script: &str, background: &Background) -
         allowed_users: Vec::new(),
         metered: false,
         journal: false,
+        is_temporary: false,
         runtimes: Runtimes::detect(&["exec".into()], longshore_upgrade::Upgrader::disabled("this is a test")),
         cluster_clock: Default::default(),
         uplink_addresses: Default::default(),

@@ -99,6 +99,7 @@ impl Worker {
             runtimes,
             metered: options.metered,
             journal: options.journal,
+            is_temporary: options.is_temporary,
         };
         let supervisor = start_supervisor(context, &background).await?;
         let socket = crate::local::serve(&supervisor, &sockets, &background);

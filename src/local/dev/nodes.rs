@@ -159,6 +159,8 @@ fn cluster_uri(transport: Transport, address: SocketAddr) -> ClusterUri {
 struct DevConfig {
     /// The directory that contains the data directories of all dev nodes.
     dir: PathBuf,
+    /// Whether `dir` is deleted on exit.
+    is_temporary: bool,
     transport: Transport,
     /// The secret with which control nodes authenticate.
     control_secret: Secret,
@@ -171,6 +173,7 @@ struct DevConfig {
 impl DevConfig {
     fn new(args: &Dev, dir: PathBuf) -> anyhow::Result<Self> {
         Ok(Self {
+            is_temporary: args.data.is_none(),
             transport: args.transport,
             control_secret: load_or_create_secret(&dir.join("control.secret"))?,
             worker_secret: load_or_create_secret(&dir.join("worker.secret"))?,
@@ -260,6 +263,7 @@ impl DevConfig {
             outbox_bytes: longshore_config::Worker::default().outbox,
             metered: false,
             journal: false,
+            is_temporary: self.is_temporary,
             files: vec![files],
             session: SessionOptions::default(),
             backoff: Backoff::default(),

@@ -46,6 +46,8 @@ pub(crate) struct Context {
     pub(crate) metered: bool,
     /// Whether tasks' output is copied to the journal.
     pub(crate) journal: bool,
+    /// See [`crate::Options::is_temporary`].
+    pub(crate) is_temporary: bool,
     pub(crate) cluster_clock: ClusterClock,
     pub(crate) uplink_addresses: UplinkAddresses,
 }

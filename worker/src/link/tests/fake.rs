@@ -240,6 +240,7 @@ pub(super) fn worker_options(dir: &Path, control_nodes: &[&FakeControlNode]) -> 
         outbox_bytes: 0,
         metered: false,
         journal: false,
+        is_temporary: false,
         files: Vec::new(),
         session: SessionOptions::default(),
         backoff: Backoff::new(Duration::from_millis(10), Duration::from_millis(100)),

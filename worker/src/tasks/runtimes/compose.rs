@@ -115,6 +115,9 @@ pub(crate) struct Project {
     /// Whether a run only reports a running project that it would adopt.
     #[serde(default)]
     pub(crate) holds_adoption: bool,
+    /// See [`crate::Options::is_temporary`].
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub(crate) is_temporary: bool,
     #[serde(default)]
     permissions: BTreeMap<String, FilePermissions>,
     /// The service in `uses` to which the worker relays each port. A launcher before 0.8.0 relays them itself.
@@ -188,6 +191,7 @@ impl Project {
             adopt: None,
             adopt_accept: spec.settings.adopt_accept.clone(),
             holds_adoption: false,
+            is_temporary: false,
             permissions: spec.settings.permissions.clone(),
             relays: BTreeMap::new(),
             has_all_profiles: false,

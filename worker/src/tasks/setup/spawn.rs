@@ -176,6 +176,7 @@ pub(crate) fn draft_plan(
     if let Some(project) = &mut plan.project {
         project.dir = context.data_dir.task_dir(&spec.task);
         project.adopt.clone_from(&rendered.adopt);
+        project.is_temporary = context.is_temporary;
         project.site_dir.clone_from(&rendered.site_dir);
         project.uplink = context.uplink_addresses.list();
     }

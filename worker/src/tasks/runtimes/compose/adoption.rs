@@ -121,6 +121,9 @@ impl Project {
         new: &Adapted,
     ) -> Result<Plan, ProjectError> {
         let check = async {
+            if self.is_temporary {
+                return Err(ProjectError::TemporaryWorker);
+            }
             if !rustix::process::geteuid().is_root() {
                 return Err(ProjectError::NeedsRoot("keep the owners of the files"));
             }

@@ -106,6 +106,10 @@ pub(crate) enum ProjectError {
         "this version lacks the settings of the project that the task has adopted, and was refused for that; apply a version with this site's directory, or add `adopt_accept = true` to app.toml"
     )]
     BeforeImport,
+    #[error(
+        "`longshore dev` refuses to, because it deletes its data on exit; remove `adopt` from app.toml, or keep the data with `longshore dev --data DIR`"
+    )]
+    TemporaryWorker,
     #[error("this worker cannot see {0}")]
     InvisibleData(PathBuf),
     #[error("volume {0} has a driver, so it cannot be copied; keep its definition")]
