@@ -25,6 +25,12 @@ requests! {
         pub app: Option<String>,
         /// The id of a set-aside copy to pack instead of the current data.
         pub copy: Option<u64>,
+        /// Whether to pause the task while its data is packed.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub pause: bool,
+        /// Whether to accept files that change meanwhile. Otherwise the save fails unless the copy is of one moment.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub live: bool,
         /// How long the worker may be disconnected.
         pub timeout: Option<Timeout>,
     }
@@ -85,13 +91,17 @@ responses! {
         pub size: u64,
         /// The SHA-256 digest of the download, in hexadecimal.
         pub sha256: String,
-        /// Whether the instance had an unfinished task on the worker, so that the copy may be inconsistent.
+        /// Whether the instance had an unfinished task on the worker.
         pub in_use: bool,
+        /// Whether the worker has verified that the copy is of one moment. Workers up to 0.9.0 do not.
+        #[serde(default)]
+        pub verified: bool,
         /// The number of files that changed or disappeared while they were read.
         pub changed_files: u64,
         /// The number of symbolic links whose target is absolute, or above the directory.
         pub external_links: u64,
-        /// The volumes and directories that a Compose project writes outside its data directory, which are not included.
+        /// The volumes and directories that the task writes outside its data directory. They are not included, so
+        /// the save needs the consent `force`.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub omitted: Vec<String>,
     }

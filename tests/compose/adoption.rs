@@ -160,7 +160,10 @@ fn nothing_starts_in_silence_beside_a_hand_run_project() {
     fleet.engine.compose("by-hand/stack", "down");
     assert_applied(fleet.apply(&[("compose.yaml", &external)], &[]), true, &["no longer mounts volume rows"]);
     let tar = fleet.engine.dir.path().join("saved.tar");
-    let saved = fleet.cli.run(&["data", "save", "stack", "worker-1", tar.to_str().unwrap()]);
-    assert!(format!("{saved:?}").contains("writes elsewhere: volume stack_rows"), "{saved:?}");
+    let save = ["data", "save", "stack", "worker-1", tar.to_str().unwrap()];
+    let refused = fleet.cli.run(&save);
+    assert_eq!(refused.status.code(), Some(4));
+    assert!(format!("{refused:?}").contains("writes elsewhere: volume stack_rows"), "{refused:?}");
+    fleet.cli.text(&[&save[..], &["--force"]].concat());
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }

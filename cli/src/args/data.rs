@@ -77,6 +77,15 @@ pub struct SaveData {
     /// Save the set-aside copy with this id instead of the current data
     #[arg(long, value_name = "ID", conflicts_with = "many")]
     pub copy: Option<u64>,
+    /// Pause the task while its worker packs the data. Otherwise the command fails if a file changes meanwhile
+    #[arg(long)]
+    pub pause: bool,
+    /// Accept files that change meanwhile, although the copy of a database may then be unusable
+    #[arg(long, conflicts_with = "pause")]
+    pub live: bool,
+    /// Save the data directory even if the task also writes elsewhere, such as to an external volume
+    #[arg(long)]
+    pub force: bool,
 }
 
 /// The command-line arguments of `longshore data load`.

@@ -15,17 +15,20 @@ use crate::error::{CliError, Exit};
 use crate::output::{self, Format, Table, cell};
 use longshore_api::data::{self, DataFolder, DataLine, DataQuery, DataSelection};
 use longshore_api::requests::NodeResult;
-use longshore_api::{Json, Lines, Route};
+use longshore_api::{Consent, Json, Lines, Route};
 use serde::Serialize;
 
 /// Runs a `longshore data` subcommand.
 pub(crate) async fn data(remote: &Remote, args: Data) -> anyhow::Result<()> {
     match args {
         Data::List { selector } => list(remote, selector).await,
-        Data::Save(args) => match &args.dir {
-            Some(dir) => save_many::save(remote, &args, dir).await,
-            None => save::save(remote, &args).await,
-        },
+        Data::Save(args) => {
+            let remote = &remote.consenting(Consent::Force, args.force);
+            match &args.dir {
+                Some(dir) => save_many::save(remote, &args, dir).await,
+                None => save::save(remote, &args).await,
+            }
+        }
         Data::Load(args) => load::load(remote, &args).await,
         Data::Remove(args) => remove_or_restore(remote, &args, data::REMOVE, ["to remove", "deleted"]).await,
         Data::Restore(args) => {
@@ -68,9 +71,9 @@ async fn list(remote: &Remote, selector: Option<String>) -> anyhow::Result<()> {
 
 fn print_table(remote: &Remote, rows: &[Row]) -> anyhow::Result<()> {
     let has_copies = rows.iter().any(|row| row.dir.copy.is_some());
-    let [id, expires] = if has_copies { ["COPY", "EXPIRES"] } else { ["(COPY)", "(EXPIRES)"] };
+    let id = if has_copies { "COPY" } else { "(COPY)" };
     let has_outboxes = rows.iter().any(|row| row.dir.outbox.is_some());
-    let mut names = vec!["INSTANCE", "APP", "NODE", "POLICY", "SIZE", "LAST USED", "STATE", id, expires, "(PATH)"];
+    let mut names = vec!["INSTANCE", "APP", "NODE", "POLICY", "SIZE", "LAST USED", "STATE", id, "(PATH)"];
     if has_outboxes {
         names.extend(["RECORDS", "OLDEST", "REASON"]);
     }
@@ -94,7 +97,6 @@ fn print_table(remote: &Remote, rows: &[Row]) -> anyhow::Result<()> {
             last_used,
             state.to_owned(),
             cell(&dir.copy),
-            cell(&dir.copy.map(|_| dir.expires.map_or_else(|| "never".to_owned(), output::format_timestamp))),
             cell(&dir.path),
         ];
         if has_outboxes {

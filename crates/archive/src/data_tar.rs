@@ -20,7 +20,7 @@ mod unpack;
 
 pub use compression::decompress;
 #[cfg(target_os = "linux")]
-pub use pack::{pack, pack_with_owners};
+pub use pack::{Packing, pack};
 pub use read::{Summary, check};
 #[cfg(target_os = "linux")]
 pub use unpack::{unpack, unpack_with_owners};

@@ -30,6 +30,24 @@ pub struct DataSave {
     /// Whether the flow is a Compose project, whose files keep their numeric owners.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keep_owners: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub mode: SaveMode,
+    /// Whether the save fails if it would omit anything; see [`Export::omitted`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub must_be_whole: bool,
+}
+
+/// How a save treats files that change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SaveMode {
+    /// It accepts them. Control nodes up to 0.9.0 send no mode.
+    #[default]
+    Live,
+    /// It fails unless the tar is of one moment.
+    Verify,
+    /// Like `Verify`, with the task paused meanwhile.
+    Pause,
 }
 
 /// Makes the content of a tar an instance's data, and sets its existing data aside.
@@ -76,7 +94,7 @@ pub struct Export {
     /// Whether the instance had a task on the worker.
     pub in_use: bool,
     pub tar: PackedTar,
-    /// What a Compose project writes outside its data directory.
+    /// What the task writes outside its data directory: a Compose project's mounts, or [`PackedTar::linked_data`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omitted: Vec<String>,
 }
@@ -92,6 +110,12 @@ pub struct PackedTar {
     pub changed_files: u64,
     /// The number of symbolic links whose target is absolute, or above the directory.
     pub external_links: u64,
+    /// The first few targets of those links that seem to be the app's data, such as a tablespace.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub linked_data: Vec<String>,
+    /// Whether a second reading of the directory has shown that the tar is of one moment.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_verified: bool,
 }
 
 /// The result of a [`DataLoad`].

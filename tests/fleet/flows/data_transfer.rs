@@ -1,10 +1,11 @@
-//! `data save` and `data load` between workers, over interruptions, and with a full disk.
+//! `data save` and `data load` between workers, of running tasks, over interruptions, and with a full disk.
 
+use crate::harness::changes::{Fleet, assert_mentions};
 use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::flows::{run, write_app};
 use crate::harness::process::{BINARY, Cli, wait_for};
 use crate::harness::small_disk::SmallDisk;
-use longshore_testkit::or_skip;
+use longshore_testkit::{has_executables, or_skip};
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -62,7 +63,7 @@ fn data_moves_to_a_new_worker_although_both_restart() {
     let saving = start_transfer(&cli, &format!("data save db worker-1 {tar}"), &backups);
     cluster.workers[0].kill();
     cluster.workers[0].start(&[]);
-    assert!(finish(saving)["warnings"].to_string().contains("inconsistent"));
+    assert_eq!(finish(saving)["warnings"], serde_json::json!([]), "the files of the running task do not change");
     assert_eq!(fs::read_dir(&backups).unwrap().count(), 1);
     wait_starts(&cli, "worker-1", "x");
     assert!(run(&cli, &format!("data load db worker-1 {tar}"), 4).contains("in use"));
@@ -127,6 +128,113 @@ fn save_does_not_warn_of_a_finished_job() {
     });
     let tar = cluster.dir.path().join("job.tar").display().to_string();
     assert!(!run(&cli, &format!("data save job worker-1 {tar}"), 0).contains("warning"));
+}
+
+/// Writes each transaction's number to two mapped files, whose times therefore do not change. The file between them
+/// takes a while to pack. `$DIR/progress` has the process id and the number.
+const DATABASE: &str = r#"#!/usr/bin/env python3
+import mmap, os, time
+def mapped(path):
+    with open(path, "w+b") as file:
+        file.truncate(20)
+        return mmap.mmap(file.fileno(), 20)
+os.chdir(os.environ["LONGSHORE_DATA"])
+open("b-pages", "wb").write(os.urandom(8 << 20))
+files = [mapped(path) for path in ("a-index", "c-table", "$DIR/progress")]
+for number in range(10 ** 9):
+    for file in files:
+        file[:] = b"%9d %10d" % (os.getpid(), number)
+    time.sleep(0.002)
+"#;
+
+/// Returns the process id and the number of the transaction in a file of [`DATABASE`].
+fn read_transaction(path: &Path) -> Result<(u64, u64), String> {
+    let text = fs::read_to_string(path).map_err(|error| error.to_string())?;
+    let mut numbers = text.split_whitespace().flat_map(str::parse);
+    numbers.next().zip(numbers.next()).ok_or(text.clone())
+}
+
+/// Starts [`DATABASE`] with a health check that fails while its process is stopped.
+fn start_database() -> Option<Fleet> {
+    if !has_executables(&["python3", "tar"]) {
+        return None;
+    }
+    let fleet = Fleet::start(1, "");
+    let check = "read pid _ <$LONGSHORE_DATA/a-index; ! grep -q stopped /proc/$pid/status";
+    let health = format!("health = {{ command = ['/bin/sh', '-c', '{check}'], interval = '100ms', failures = 2 }}");
+    fleet.run(&format!("app deploy {}", fleet.write_app("db", DATABASE, &health).display()), 0);
+    fleet.run("flow start db --min-ready 1s --wait", 0);
+    wait_for_transactions(&fleet);
+    Some(fleet)
+}
+
+/// Waits until the database commits. Returns its process id.
+fn wait_for_transactions(fleet: &Fleet) -> u64 {
+    let progress = fleet.shared_dir().join("progress");
+    let (pid, first) = wait_for("the database", || read_transaction(&progress));
+    wait_for("a transaction", || match read_transaction(&progress)? {
+        (_, number) if number == first => Err(number.to_string()),
+        _ => Ok(pid),
+    })
+}
+
+#[test]
+fn copy_of_a_running_task_is_of_one_moment_or_is_not_saved() {
+    let Some(fleet) = start_database() else { return };
+    let pid = wait_for_transactions(&fleet);
+    let dir = fleet.path("saved");
+    let save = format!("data save db --all --dir {}", dir.display());
+    assert_mentions(&fleet.run(&save, 4), &["changed while they were read", "--pause", "--live"]);
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+    assert!(!fleet.run(&format!("data save db w1 {} --live", fleet.path("live.tar").display()), 0).contains("warning"));
+
+    fleet.run(&format!("{save} --pause"), 0);
+    assert!(Command::new("tar").args(["-xf", "db-w1.tar"]).current_dir(&dir).status().unwrap().success());
+    let [index, table] = ["a-index", "c-table"].map(|name| read_transaction(&dir.join(name)).unwrap().1);
+    assert!(index.abs_diff(table) <= 1, "the index is of transaction {index}, and the table of {table}");
+    assert_eq!(wait_for_transactions(&fleet), pid, "the health check must not restart the paused task");
+}
+
+#[test]
+fn task_that_is_paused_for_a_copy_resumes_without_its_client_or_its_worker() {
+    let Some(fleet) = start_database() else { return };
+    let pid = wait_for_transactions(&fleet);
+    let tar = fleet.path("db.tar").display().to_string();
+    let start_save = || {
+        let spawn = || fleet.cli.spawn(&["data", "save", "db", "w1", &tar, "--pause"]);
+        let mut client = spawn();
+        wait_for("the pause", || {
+            if client.try_wait().unwrap().is_some() {
+                client = spawn();
+            }
+            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+            if status.contains("(stopped)") { Ok(()) } else { Err(status) }
+        });
+        client
+    };
+    for is_worker_stuck in [false, true] {
+        let mut client = start_save();
+        if is_worker_stuck {
+            fleet.workers[0].suspend();
+        }
+        client.kill().unwrap();
+        client.wait().unwrap();
+        assert_eq!(wait_for_transactions(&fleet), pid);
+    }
+    fleet.workers[0].signal(rustix::process::Signal::CONT);
+}
+
+#[test]
+fn save_that_would_omit_linked_data_needs_force() {
+    let fleet = Fleet::start(1, "");
+    let script = "#!/bin/sh\nln -s /bin/sh $DIR $LONGSHORE_DATA/\n";
+    fleet.run(&format!("app deploy {}", fleet.write_app("db", script, "").display()), 0);
+    fleet.run("flow start db", 0);
+    fleet.wait_instance("db", |db| db["tasks"][0]["state"] == "complete");
+    let save = format!("data save db w1 {}", fleet.path("db.tar").display());
+    let omitted = format!("writes elsewhere: {};", fleet.shared_dir().display());
+    assert_mentions(&fleet.run(&save, 4), &[&omitted, "--force"]);
+    fleet.run(&format!("{save} --force"), 0);
 }
 
 #[test]

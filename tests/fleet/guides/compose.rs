@@ -89,3 +89,48 @@ fn only_a_projects_own_containers_reach_the_services_that_it_uses() {
     engine.wait_output(&format!("docker exec {client} sh -c 'touch /go; tail -1 /reply'"), "served");
     machine.retry("longshore flow stop site --wait");
 }
+
+/// Its container never stops writing.
+const BUSY_PROJECT: &str = r#"services:
+  db:
+    image: box:1
+    init: true
+    command: sh -c 'while true; do echo sale >> /db/rows; done'
+    cpus: 0.1
+    volumes: [rows:/db]
+    healthcheck: {test: [CMD, "true"], interval: 300ms}
+volumes:
+  rows:
+"#;
+
+#[test]
+fn temporary_cluster_adopts_no_project() {
+    let Some((engine, mut machine)) = start() else { return };
+    let dir = machine.dir.path().join("shop");
+    fs::create_dir(&dir).unwrap();
+    fs::write(dir.join("compose.yaml"), SERVICES_PROJECT.split("  client").next().unwrap()).unwrap();
+    engine.compose(dir.to_str().unwrap(), "up -d");
+    let original = engine.shell("docker ps -q");
+    fs::write(dir.join("app.toml"), "runtime = 'compose'\n[flows.main]\nadopt = 'shop'\n").unwrap();
+    machine.start("longshore dev shop --workers 1");
+    machine.retry("grep -F 'longshore dev --data DIR' log");
+    assert_eq!(engine.shell("docker ps -q"), original);
+}
+
+#[test]
+fn containers_are_paused_for_a_copy_of_their_volumes() {
+    let Some((engine, mut machine)) = start() else { return };
+    let dir = machine.dir.path().join("shop");
+    fs::create_dir(&dir).unwrap();
+    fs::write(dir.join("compose.yaml"), BUSY_PROJECT).unwrap();
+    machine.start("longshore dev shop --workers 1");
+    machine.retry("longshore task list -o json | grep -w healthy");
+    let started = || engine.shell("docker inspect -f '{{.State.StartedAt}}' $(docker ps -q)");
+    let first_start = started();
+    let saved = machine.run("longshore data save shop worker-1 shop.tar --pause");
+    assert!(saved.status.success(), "{saved:?}");
+    engine.wait_containers("running");
+    machine.retry("longshore task list -o json | grep -w healthy");
+    assert_eq!(started(), first_start);
+    machine.retry("longshore flow stop shop --wait");
+}

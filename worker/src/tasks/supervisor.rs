@@ -11,6 +11,7 @@
 
 mod actor;
 mod data_commands;
+mod data_pause;
 mod data_transfer;
 mod export;
 mod health;
@@ -141,6 +142,8 @@ enum Message {
     StopAll { grace: Duration, done: oneshot::Sender<()> },
     /// A request handler of the app has finished, and may have left processes behind.
     KillLeftovers { app: String },
+    /// Holds the tasks that use this data still, until a time of the boot clock.
+    Pause { data: crate::tasks::data::DataKey, until: u64 },
     /// Asks for the summaries of all tasks.
     List { done: oneshot::Sender<Vec<TaskSummary>> },
     /// Someone at the machine restarts a task.

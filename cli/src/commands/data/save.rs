@@ -11,7 +11,7 @@ use crate::common::fleet::node_label;
 use crate::common::reconnect::Reconnect;
 use crate::error::{CliError, Exit};
 use crate::output::warn;
-use crate::output::{self, OutputFile, Progress, format_count, format_size};
+use crate::output::{self, OutputFile, Progress, format_size};
 use anyhow::Context as _;
 use longshore_api::data_transfer::{self, DataExport, ExportQuery, TransferLine};
 use longshore_api::requests::NodeResult;
@@ -67,13 +67,16 @@ pub(super) async fn save_to(
 ) -> anyhow::Result<Saved> {
     let TransferLine { result: node, export, .. } = until_interrupted(pack(remote, args, worker)).await?;
     let export = export.context("the worker did not report an export")?;
-    let mut warnings = warnings(&export, &args.instance, &node_label(&node));
-    warnings.extend(extension_warning(path));
+    let warnings = Vec::from_iter(omission_warning(&export).into_iter().chain(extension_warning(path)));
     for warning in &warnings {
         warn(Some(warning));
     }
     let download = Download { remote, node: &node.node, export: &export, rate: args.options.limit_rate };
-    let written = until_interrupted(download.write_to(out)).await;
+    let written = until_interrupted(async {
+        check_consistency(&export, args, &node_label(&node))?;
+        download.write_to(out).await
+    });
+    let written = written.await;
     let _ = remote.api.call(data_transfer::DELETE_EXPORT, [&node.node, &export.id]).timeout(CLEANUP_TIMEOUT).await;
     let (sha256, size) = written?;
     let (instance, path) = (args.instance.clone(), path.to_owned());
@@ -101,6 +104,8 @@ async fn pack(remote: &Remote, args: &SaveData, worker: &str) -> anyhow::Result<
         node: worker.to_owned(),
         app: args.options.app.clone(),
         copy: args.copy,
+        pause: args.pause,
+        live: args.live,
         timeout: Some(remote.api.timeout().into()),
     };
     let mut progress = Progress::new(format!("packing {}", request.instance), 0);
@@ -126,27 +131,21 @@ async fn pack(remote: &Remote, args: &SaveData, worker: &str) -> anyhow::Result<
     }
 }
 
-fn warnings(export: &DataExport, instance: &str, node: &str) -> Vec<String> {
-    let count = |number: u64, noun| format_count(usize::try_from(number).unwrap_or(usize::MAX), noun);
-    let mut warnings = Vec::new();
-    if export.in_use {
-        warnings.push(format!(
-            "'{instance}' is running on {node}, so the copy may be inconsistent; for a consistent one, stop the instance or drain the worker first"
-        ));
-    } else if export.changed_files > 0 {
-        let files = count(export.changed_files, "file");
-        warnings.push(format!("{files} changed during the save, so the copy may be inconsistent"));
+/// Refuses a copy of changing data from a worker or a cluster of 0.9.0, which does not verify it.
+fn check_consistency(export: &DataExport, args: &SaveData, node: &str) -> Result<(), CliError> {
+    if args.live || export.verified || (!export.in_use && export.changed_files == 0) {
+        return Ok(());
     }
-    if !export.omitted.is_empty() {
-        warnings.push(format!("the copy omits what the project writes elsewhere: {}", export.omitted.join(", ")));
-    }
-    if export.external_links > 0 {
-        let links = count(export.external_links, "symbolic link");
-        warnings.push(format!(
-            "the data has {links} to an absolute or outside path; links are not followed, and may dangle on another machine"
-        ));
-    }
-    warnings
+    let message = format!(
+        "{node}: '{}' is running, and only release 0.10.0 can verify its copy; upgrade the cluster and the worker, stop the instance, or pass --live",
+        args.instance
+    );
+    Err(CliError::new(Exit::Conflict, message))
+}
+
+fn omission_warning(export: &DataExport) -> Option<String> {
+    let omitted = export.omitted.join(", ");
+    (!omitted.is_empty()).then(|| format!("the copy omits what the task writes elsewhere: {omitted}"))
 }
 
 /// A resumable download of an export.

@@ -27,14 +27,15 @@ pub(super) fn parse(header: &[u8]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::data_tar::{pack, unpack};
+    use crate::data_tar::{Packing, pack, unpack};
     use std::fs::File;
 
     #[test]
     fn comment_of_any_length_is_returned_and_creates_no_file() {
         let (dir, tar) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
         for comment in [0, 87, 88, 89, 90, 600].map(|length| "x".repeat(length)) {
-            pack(dir.path(), Some(&comment), &File::create(&tar).unwrap()).unwrap();
+            pack(dir.path(), Packing { comment: Some(&comment), ..Packing::default() }, &File::create(&tar).unwrap())
+                .unwrap();
             assert_eq!(unpack(File::open(&tar).unwrap(), dir.path()).unwrap(), Some(comment));
             assert_eq!(dir.path().read_dir().unwrap().count(), 0);
         }

@@ -4,11 +4,13 @@
 use super::extents::Extents;
 use super::{TarError, check_space};
 use crate::Hashing;
+use longshore_wire::Digest;
 use longshore_wire::data_transfer::PackedTar;
-use rustix::fs::{Dir, Mode, OFlags, openat, readlinkat};
+use rustix::fs::{Access, Dir, Mode, OFlags, access, openat, readlinkat};
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{self, ErrorKind, Read as _, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -17,56 +19,83 @@ use tar::{Builder, EntryType, Header};
 
 /// A longer path could not be unpacked again. This also bounds the recursion.
 const MAX_PATH_BYTES: usize = 4000;
+/// Bounds [`PackedTar::linked_data`].
+const MAX_LINKED_PATHS: usize = 10;
+
+/// The options of [`pack`].
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Packing<'a> {
+    /// For the global header.
+    pub comment: Option<&'a str>,
+    /// Whether to record the numeric owners, which mean the same in a container on any machine.
+    pub keep_owners: bool,
+    /// Whether to read the directory again, for [`PackedTar::is_verified`].
+    pub verify: bool,
+}
 
 /// Writes `dir` to `out` as a GNU tar, compressed with Zstandard, and syncs it. Sockets and devices are omitted. An
 /// unchanged directory yields the same bytes, so that a later export can continue the download of an earlier one.
 ///
 /// # Errors
 /// Fails if a file cannot be read, or the disk is nearly full.
-pub fn pack(dir: &Path, comment: Option<&str>, out: &File) -> Result<PackedTar, TarError> {
-    pack_tree(dir, comment, out, false)
+pub fn pack(dir: &Path, packing: Packing, out: &File) -> Result<PackedTar, TarError> {
+    let mut encoder = zstd::Encoder::new(Hashing::new(SpaceChecked(out)), 0).map_err(root_error)?;
+    let (content, found) = walk(dir, packing, &mut encoder)?;
+    let (digest, size) = encoder.finish().map_err(root_error)?.finish();
+    // If two walks agree, the tar shows the moment between them. The content must be compared too, because a write
+    // to a mapped file need not change its times.
+    let mut is_verified = false;
+    if packing.verify && found.changed_files == 0 {
+        let (later_content, later) = walk(dir, packing, io::sink())?;
+        is_verified =
+            (later_content, later.ctimes.finish(), later.changed_files) == (content, found.ctimes.finish(), 0);
+    }
+    out.sync_all().map_err(root_error)?;
+    let Findings { changed_files, external_links, linked_data, .. } = found;
+    Ok(PackedTar { size, digest, changed_files, external_links, linked_data, is_verified })
 }
 
-/// Like [`pack`], and records the numeric owners, which mean the same in a container on any machine.
-///
-/// # Errors
-/// As [`pack`].
-pub fn pack_with_owners(dir: &Path, comment: Option<&str>, out: &File) -> Result<PackedTar, TarError> {
-    pack_tree(dir, comment, out, true)
-}
-
-fn pack_tree(dir: &Path, comment: Option<&str>, out: &File, keep_owners: bool) -> Result<PackedTar, TarError> {
-    let root = Path::new(".");
-    let root_error = |error| TarError::io("pack", root, error);
-    let encoder = zstd::Encoder::new(Hashing::new(SpaceChecked(out)), 0).map_err(root_error)?;
+/// Writes `dir` to `out` as a plain tar, and returns the digest of that.
+fn walk(dir: &Path, packing: Packing, out: impl Write) -> Result<(Digest, Findings), TarError> {
     let mut packer = Packer {
-        tar: Builder::new(encoder),
-        keep_owners,
+        tar: Builder::new(Hashing::new(out)),
+        dir,
+        keep_owners: packing.keep_owners,
         first_paths: HashMap::new(),
-        changed_files: 0,
-        external_links: 0,
+        found: Findings::default(),
     };
-    if let Some(comment) = comment {
+    if let Some(comment) = packing.comment {
         super::comment::append(&mut packer.tar, comment).map_err(root_error)?;
     }
-    packer.append_tree(&File::open(dir).map_err(root_error)?, root)?;
-    let Packer { tar, changed_files, external_links, .. } = packer;
-    let (digest, size) = tar.into_inner().and_then(zstd::Encoder::finish).map_err(root_error)?.finish();
-    out.sync_all().map_err(root_error)?;
-    Ok(PackedTar { size, digest, changed_files, external_links })
+    packer.append_tree(&File::open(dir).map_err(root_error)?, Path::new("."))?;
+    Ok((packer.tar.into_inner().map_err(root_error)?.finish().0, packer.found))
 }
 
-struct Packer<W: Write> {
+fn root_error(error: io::Error) -> TarError {
+    TarError::io("pack", Path::new("."), error)
+}
+
+/// What a walk has seen beside the content.
+#[derive(Default)]
+struct Findings {
+    /// Of all entries. They reveal a file that was changed, and changed back.
+    ctimes: DefaultHasher,
+    changed_files: u64,
+    external_links: u64,
+    linked_data: Vec<String>,
+}
+
+struct Packer<'a, W: Write> {
     tar: Builder<W>,
+    dir: &'a Path,
     keep_owners: bool,
     /// Where each file with several hard links was stored, by device, inode and modification time. The time tells a
     /// reused inode apart.
     first_paths: HashMap<(u64, u64, i64, i64), PathBuf>,
-    changed_files: u64,
-    external_links: u64,
+    found: Findings,
 }
 
-impl<W: Write> Packer<W> {
+impl<W: Write> Packer<'_, W> {
     fn append_tree(&mut self, dir: &File, path: &Path) -> Result<(), TarError> {
         for name in self.append_dir(dir, path).map_err(|error| TarError::io("pack", path, error))? {
             let path = path.join(&name);
@@ -104,12 +133,13 @@ impl<W: Write> Packer<W> {
         }
         let file = match open_child(parent, name) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                self.changed_files += 1;
+                self.found.changed_files += 1;
                 return Ok(None);
             }
             file => file?,
         };
         let metadata = file.metadata()?;
+        (metadata.ctime(), metadata.ctime_nsec()).hash(&mut self.found.ctimes);
         if metadata.is_dir() {
             return Ok(Some(file));
         }
@@ -118,7 +148,13 @@ impl<W: Write> Packer<W> {
         } else if metadata.is_symlink() {
             let target = readlinkat(&file, "", Vec::new())?;
             let target = Path::new(OsStr::from_bytes(target.as_bytes()));
-            self.external_links += u64::from(is_external(path, target));
+            if is_external(path, target) {
+                self.found.external_links += 1;
+                // A container's links mean nothing outside it.
+                if !self.keep_owners && self.found.linked_data.len() < MAX_LINKED_PATHS {
+                    self.found.linked_data.extend(find_linked_data(self.dir, path));
+                }
+            }
             self.append_link(new_header(&metadata, self.keep_owners), path, target)?;
         } else if metadata.file_type().is_fifo() {
             self.tar.append_data(&mut new_header(&metadata, self.keep_owners), path, io::empty())?;
@@ -141,7 +177,8 @@ impl<W: Write> Packer<W> {
         let sparse_map = extents.describe(&mut header);
         self.tar.append_data(&mut header, path, sparse_map.chain(extents))?;
         let after = file.metadata()?;
-        self.changed_files += u64::from(after.len() != metadata.len() || after.modified()? != metadata.modified()?);
+        self.found.changed_files +=
+            u64::from(after.len() != metadata.len() || after.modified()? != metadata.modified()?);
         Ok(())
     }
 
@@ -184,6 +221,15 @@ fn new_header(metadata: &Metadata, keep_owner: bool) -> Header {
 fn is_external(path: &Path, target: &Path) -> bool {
     let depth = path.components().filter(|part| matches!(part, Component::Normal(_))).count();
     target.is_absolute() || target.components().take_while(|part| *part == Component::ParentDir).count() >= depth
+}
+
+/// Returns the target of the link at `path`, if it is outside `dir`, writable for this process, and not a program.
+fn find_linked_data(dir: &Path, path: &Path) -> Option<String> {
+    let target = dir.join(path).canonicalize().ok()?;
+    let metadata = target.metadata().ok()?;
+    let is_data = metadata.is_dir() || (metadata.is_file() && metadata.mode() & 0o111 == 0);
+    let is_outside = !target.starts_with(dir.canonicalize().ok()?);
+    (is_data && is_outside && access(&target, Access::WRITE_OK).is_ok()).then(|| target.display().to_string())
 }
 
 /// A file whose writes fail before the disk is full.

@@ -67,8 +67,8 @@ fn packed_directory_is_reproducible_and_unpacks_unchanged_with_either_tar() {
     let source = dir.path().join("src");
     let export = dir.path().join("export");
     std::os::unix::net::UnixListener::bind(source.join("socket")).unwrap();
-    let packed = pack(&source, None, &File::create(&export).unwrap()).unwrap();
-    assert_eq!(packed, pack(&source, None, &tempfile::tempfile().unwrap()).unwrap());
+    let packed = pack(&source, Packing::default(), &File::create(&export).unwrap()).unwrap();
+    assert_eq!(packed, pack(&source, Packing::default(), &tempfile::tempfile().unwrap()).unwrap());
     assert_eq!((packed.changed_files, packed.external_links), (0, 1));
     fs::remove_file(source.join("socket")).unwrap();
 
@@ -275,7 +275,18 @@ fn nothing_is_written_outside_the_directory() {
 #[test]
 fn empty_tar_is_recognized_as_ours_even_without_a_comment() {
     let (source, out) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
-    pack(source.path(), None, out.as_file()).unwrap();
+    pack(source.path(), Packing::default(), out.as_file()).unwrap();
     assert!(check(out.reopen().unwrap()).unwrap().is_own);
     assert!(!check(&shell(source.path(), "tar -cf - .")[..]).unwrap().is_own);
+}
+
+#[test]
+fn only_links_to_writable_data_outside_the_directory_count_as_omitted() {
+    let dir = tempfile::tempdir().unwrap();
+    let links = "ln -s ../wal src/wal; ln -s $PWD/src/base src/own; ln -s /bin/sh src/sh; ln -s /absent src/dangling";
+    shell(dir.path(), &format!("mkdir -p src/base wal; {links}"));
+    let packing = Packing { verify: true, ..Packing::default() };
+    let packed = pack(&dir.path().join("src"), packing, &tempfile::tempfile().unwrap()).unwrap();
+    assert_eq!(packed.linked_data, [dir.path().join("wal").canonicalize().unwrap().display().to_string()]);
+    assert!(packed.is_verified);
 }

@@ -23,7 +23,7 @@ pub(crate) struct Record {
     pub(super) policy: DataPolicy,
     /// The revision at which the data was last used. Only later removals of the app apply to it.
     pub(super) revision: u64,
-    /// The revision of the app removal that set the data aside. Without one, the copy never expires.
+    /// The revision of the app removal that set the data aside, if one did.
     pub(super) removal: Option<u64>,
     /// The short id in the task's name when the data was set aside. A restore returns the data to the same path.
     pub(super) short_id: u64,
@@ -89,6 +89,11 @@ impl DataEntry {
     /// Returns the name of the flow instance that the data belongs to.
     pub(super) fn instance(&self) -> &str {
         instance_of(file_name(&self.parent))
+    }
+
+    /// Returns the key by which tasks use the directory; `None` if it is set aside.
+    pub(crate) fn key(&self) -> Option<(String, String)> {
+        self.copy_id().is_none().then(|| (self.app.clone(), self.instance().to_owned()))
     }
 
     /// Returns the id of the copy if the directory is set aside.

@@ -260,6 +260,7 @@ impl Guard<'_> {
                     return Ok(code);
                 }
             }
+            let resume_at = self.desired.expire_pause(boot_ms());
             let next_deadline = if self.plan.project.is_some() {
                 self.send_order(task, &launcher)
             } else {
@@ -273,7 +274,7 @@ impl Guard<'_> {
                     self.status.cause.get_or_insert(StopCause::Shutdown);
                     self.send_status();
                 }
-                result = timer.sleep_until(next_deadline) => result?,
+                result = timer.sleep_until(next_deadline.into_iter().chain(resume_at).min()) => result?,
                 _ = sigchld.recv() => {}
                 // The OOM killer kills only one process. Kill the others too, so that the task does not look alive.
                 _ = oom_poll.tick(), if self.enforced.memory => if self.plan.cgroup.had_oom_kill() {

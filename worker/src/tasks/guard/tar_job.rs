@@ -6,7 +6,7 @@
 use super::{TAR_SUBCOMMAND, self_command};
 use crate::users::UnixIdentity;
 use longshore_archive::data_tar;
-use longshore_wire::data_transfer::PackedTar;
+use longshore_wire::data_transfer::{PackedTar, SaveMode};
 use longshore_wire::{Code, Failure};
 use rustix::process::{
     DumpableBehavior, Resource, Rlimit, Signal, set_dumpable_behavior, set_parent_process_death_signal, setrlimit,
@@ -37,14 +37,17 @@ pub(crate) struct TarJob {
 
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 enum Operation {
-    /// With the comment for the global header.
-    Pack(Option<String>),
+    /// See [`data_tar::Packing`].
+    Pack {
+        comment: Option<String>,
+        verify: bool,
+    },
     Unpack,
 }
 
 impl TarJob {
-    pub(crate) async fn pack(&self, comment: Option<String>) -> Result<PackedTar, Failure> {
-        self.run_in_child(Operation::Pack(comment)).await.map_err(process_failure)?
+    pub(crate) async fn pack(&self, comment: Option<String>, mode: SaveMode) -> Result<PackedTar, Failure> {
+        self.run_in_child(Operation::Pack { comment, verify: mode != SaveMode::Live }).await.map_err(process_failure)?
     }
 
     /// Unpacks the tar, and syncs the files. Returns the comment of its global header.
@@ -72,7 +75,8 @@ impl TarJob {
 
     /// Enters the directory and switches to the user. Returns the open tar.
     fn confine(&self, operation: &Operation) -> io::Result<File> {
-        let tar = File::options().read(true).write(*operation != Operation::Unpack).open(&self.tar)?;
+        let is_packing = *operation != Operation::Unpack;
+        let tar = File::options().read(true).write(is_packing).truncate(is_packing).open(&self.tar)?;
         std::env::set_current_dir(&self.dir)?;
         // This fails only if the limit is already lower.
         let _ =
@@ -96,9 +100,9 @@ pub(super) fn serve() -> io::Result<()> {
     let tar = job.confine(&operation).map_err(process_failure);
     let dir = Path::new(".");
     let response = match operation {
-        Operation::Pack(comment) => {
-            let pack = if job.keep_owners { data_tar::pack_with_owners } else { data_tar::pack };
-            serde_json::to_vec(&tar.and_then(|tar| Ok(pack(dir, comment.as_deref(), &tar)?)))
+        Operation::Pack { comment, verify } => {
+            let packing = data_tar::Packing { comment: comment.as_deref(), keep_owners: job.keep_owners, verify };
+            serde_json::to_vec(&tar.and_then(|tar| Ok(data_tar::pack(dir, packing, &tar)?)))
         }
         Operation::Unpack => serde_json::to_vec(&tar.and_then(|tar| unpack_and_sync(tar, dir, &job))),
     };

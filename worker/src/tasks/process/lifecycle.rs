@@ -35,6 +35,9 @@ pub(crate) struct DesiredState {
     /// The deadlines of a stop command, if the task must stop.
     pub(crate) stop: Option<Deadlines>,
     pub(crate) paused: bool,
+    /// When the guard ends the pause by itself, so that a pause for `data save` does not outlast a dead worker.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) resume_at: Option<u64>,
     /// Whether the task has become ready, after which it can handle pause signals.
     pub(crate) ready: bool,
     /// Whether the stop ends only the run of a project, and not its containers.
@@ -89,6 +92,14 @@ impl DesiredState {
             }
             _ => self,
         }
+    }
+
+    /// Ends a pause whose time is up. Returns when the pause will end, if it is still on and has a limit.
+    pub(crate) fn expire_pause(&mut self, now: u64) -> Option<u64> {
+        if self.resume_at.take_if(|resume_at| *resume_at <= now).is_some() {
+            self.paused = false;
+        }
+        self.resume_at
     }
 
     /// Returns the earlier of the lease's deadlines and those of a stop command, so no stop timeout outlasts the lease.

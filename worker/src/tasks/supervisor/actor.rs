@@ -226,6 +226,11 @@ impl Actor {
                     }
                 }
             }
+            Message::Pause { data, until } => {
+                for task in self.tasks.values_mut().filter(|task| data_key(task.machine.spec()) == data) {
+                    task.paused_until = Some(until);
+                }
+            }
             Message::KillLeftovers { app } => self.kill_leftovers(&app).await,
             Message::List { done } => {
                 drop(done.send(self.tasks.values().map(|task| summarize(task, &self.context.runtimes)).collect()))

@@ -8,22 +8,31 @@ use crate::tasks::guard::TarJob;
 use crate::tasks::runtimes::compose::DataRecord;
 use crate::tasks::setup::Context;
 use crate::users::{ActiveRequestGuard, AppUser, UnixIdentity};
-use longshore_wire::data_transfer::{DataLoad, DataSave, Export, Loaded};
+use longshore_wire::data_transfer::{DataLoad, DataSave, Export, Loaded, PackedTar, SaveMode};
 use longshore_wire::{Code, Failure, RequestId};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
+
+/// How long a pause may take to begin. Signals need a moment, a busy engine or a Troy flow's pipelines need seconds.
+const FIRST_PAUSE_DELAY: Duration = Duration::from_millis(250);
+const LAST_PAUSE_DELAY: Duration = Duration::from_secs(4);
 
 impl Supervisor {
     /// Packs a data directory into the existing file `tar`.
     ///
     /// # Errors
-    /// [`Code::NotFound`] if there is no such data; [`Code::NoSpace`] if the tar does not fit.
+    /// [`Code::NotFound`] if there is no such data; [`Code::NoSpace`] if the tar does not fit; [`Code::Conflict`]
+    /// if it would not be of one moment, or not whole, and the request does not accept that.
     pub(crate) async fn save_data(&self, request: DataSave, id: RequestId, tar: PathBuf) -> Result<Export, Failure> {
         let supervisor = self.clone();
+        let DataSave { mode, must_be_whole, .. } = request;
+        let instance = request.filter.instance.clone();
         let (entry, was_in_use, job, process, lineage) = self
             .with_context(move |context| {
                 let entry = context.data.find_to_save(&request.filter)?;
+                check_whole(must_be_whole, &DataRecord::find(&entry.path()).unwrap_or_default().omitted)?;
                 let in_use = context.data.may_change(&entry);
                 let app_user = context.users.find(&entry.app).map_err(transfer_failure)?;
                 // A user that this worker does not allow has not written the files.
@@ -38,13 +47,22 @@ impl Supervisor {
             })
             .await?;
         // Even without a lineage, the comment tells an empty directory from a failed backup.
-        let tar = job.pack(serde_json::to_string(&lineage).ok()).await?;
+        let comment = serde_json::to_string(&lineage).ok();
+        let tar = match entry.key() {
+            Some(data) if mode == SaveMode::Pause => self.while_paused(data, pack_once_still(&job, comment)).await?,
+            _ => job.pack(comment, mode).await?,
+        };
+        check_whole(must_be_whole, &tar.linked_data)?;
+        if mode != SaveMode::Live && !tar.is_verified {
+            return Err(changed_failure(&instance, mode));
+        }
         self.with_context(move |context| {
             drop(process);
             if !entry.path().exists() {
                 return Err(Failure::new(Code::Conflict, "the data was moved or deleted while it was being saved"));
             }
-            let omitted = DataRecord::find(&entry.path()).unwrap_or_default().omitted;
+            let mut omitted = DataRecord::find(&entry.path()).unwrap_or_default().omitted;
+            omitted.extend_from_slice(&tar.linked_data);
             Ok(Export { id, in_use: was_in_use || context.data.may_change(&entry), app: entry.app, tar, omitted })
         })
         .await
@@ -109,6 +127,41 @@ impl Supervisor {
         let context = Arc::clone(&self.context);
         run_blocking(move || work(&context)).await
     }
+}
+
+/// Packs the data of a task that is being paused. A pause is not acknowledged, so the verification has to show it.
+async fn pack_once_still(job: &TarJob, comment: Option<String>) -> Result<PackedTar, Failure> {
+    let mut delay = FIRST_PAUSE_DELAY;
+    loop {
+        tokio::time::sleep(delay).await;
+        let tar = job.pack(comment.clone(), SaveMode::Pause).await?;
+        if tar.is_verified || delay >= LAST_PAUSE_DELAY {
+            return Ok(tar);
+        }
+        delay *= 4;
+    }
+}
+
+fn changed_failure(instance: &str, mode: SaveMode) -> Failure {
+    let advice = match mode {
+        SaveMode::Pause => "a pause has not ended the writes, so stop the instance first",
+        _ => "pass --pause to hold the running task still for the copy",
+    };
+    let message = format!(
+        "the files of '{instance}' changed while they were read, so nothing was saved; {advice}, or pass --live to accept a copy that may be inconsistent"
+    );
+    Failure::new(Code::Conflict, message)
+}
+
+fn check_whole(must_be_whole: bool, omitted: &[String]) -> Result<(), Failure> {
+    if !must_be_whole || omitted.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "the copy would omit what the task writes elsewhere: {}; back that up in another way, and pass --force",
+        omitted.join(", ")
+    );
+    Err(Failure::new(Code::Conflict, message))
 }
 
 /// Counts the tar process as a request process of its app. Otherwise the end of the app's last task would kill it.

@@ -11,13 +11,13 @@ use crate::api::views::targets::{self, find_worker};
 use crate::api::{Api, Context, Routes};
 use crate::workers::{FanOutRequest, ResponseEvent};
 use futures_util::{Stream, StreamExt as _};
-use longshore_api::Consistency;
 use longshore_api::data_transfer::{self, DataExport, LoadData, LoadedData, SaveData, TransferLine};
 use longshore_api::files::UploadedFile;
+use longshore_api::{Consent, Consistency};
 use longshore_http::{Input, Problem};
 use longshore_state::{Command, Node, State};
 use longshore_wire::data::DataFilter;
-use longshore_wire::data_transfer::{DataLoad, DataSave, DataTransfer, Export, Loaded, TransferProgress};
+use longshore_wire::data_transfer::{DataLoad, DataSave, DataTransfer, Export, Loaded, SaveMode, TransferProgress};
 use longshore_wire::file::FileContent;
 use longshore_wire::job::handler;
 use longshore_wire::{Code, Failure, NodeId, decode_all, encode, level};
@@ -44,7 +44,14 @@ pub(super) fn routes(routes: Routes) -> Routes {
 async fn save(api: Api, input: Input<0, (), SaveData>) -> LinesResponse<TransferLine> {
     let CallerName(caller) = input.extension();
     let site = input.extension::<Site>();
-    let SaveData { instance, node, app, copy, timeout } = input.body;
+    let must_be_whole = !input.consents().contains(Consent::Force);
+    let SaveData { instance, node, app, copy, pause, live, timeout } = input.body;
+    let mode = match (pause, live) {
+        (true, true) => return Err(Problem::invalid("expected at most one of `pause` and `live`")),
+        (true, false) => SaveMode::Pause,
+        (false, true) => SaveMode::Live,
+        (false, false) => SaveMode::Verify,
+    };
     let timeout = targets::parse_timeout(timeout)?;
     let state = api.read_best_effort().await;
     let view = site.view(Arc::clone(&state));
@@ -55,6 +62,8 @@ async fn save(api: Api, input: Input<0, (), SaveData>) -> LinesResponse<Transfer
         filter: DataFilter { instance, app: Some(workload.app.clone()), copy },
         user: workload.user,
         keep_owners: workload.keep_owners,
+        mode,
+        must_be_whole,
     };
     let job = job_request(worker.id, &DataTransfer::Save(save), caller, timeout);
     Ok(stream_lines(&api, 1, run_job(&api, job, worker, workload.app)?.map(|line| [line])))
@@ -201,6 +210,7 @@ fn describe_export(Export { id, app, in_use, tar, omitted }: Export) -> DataExpo
         size: tar.size,
         sha256: tar.digest.to_string(),
         in_use,
+        verified: tar.is_verified,
         changed_files: tar.changed_files,
         external_links: tar.external_links,
         omitted,

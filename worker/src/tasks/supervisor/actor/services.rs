@@ -91,6 +91,12 @@ impl Task {
     /// Returns when the task must be reconciled again even if no event occurs.
     pub(super) fn deadline(&self, now: u64) -> Option<u64> {
         let poll = self.services.needs_polling().then_some(now + PORT_POLL_INTERVAL_MS);
-        self.machine.deadline(now).into_iter().chain(poll).chain(self.data.deadline(&self.machine)).min()
+        self.machine
+            .deadline(now)
+            .into_iter()
+            .chain(poll)
+            .chain(self.paused_until)
+            .chain(self.data.deadline(&self.machine))
+            .min()
     }
 }

@@ -47,6 +47,9 @@ pub(super) struct Task {
     /// The active specification when [`Task::keep_images`] last ran.
     previous_spec: TaskSpec,
     pub(super) data: DataWatch,
+    /// Until when `data save --pause` holds the task still. The state machine does not learn of that, because a
+    /// rollout counts a paused task as passed.
+    pub(super) paused_until: Option<u64>,
     /// The secret versions that the secrets file was last pruned to.
     pub(super) stored_secrets: Option<secrets::Versions>,
     /// The task's registration in the mailbox through which it receives requests.
@@ -84,6 +87,7 @@ impl Task {
             saved_content: Vec::new(),
             recorded_use: None,
             data: DataWatch::default(),
+            paused_until: None,
             stored_secrets: None,
             requests,
             socket: None,
@@ -156,7 +160,10 @@ impl Task {
 
     /// Feeds the latest input from the task and its guard into the state machine, and returns the next action.
     pub(super) fn tick(&mut self, now: u64) -> Option<Action> {
-        if let Some(run) = self.machine.run_mut()
+        self.paused_until.take_if(|until| *until <= now);
+        // The services of a paused project would seem to be down.
+        if self.paused_until.is_none()
+            && let Some(run) = self.machine.run_mut()
             && let Some((_, updates)) = &mut self.guard
         {
             let update = updates.borrow_and_update();
@@ -206,7 +213,7 @@ impl Task {
         if let Some(verdict) = self.monitor.as_mut().and_then(HealthMonitor::take_verdict) {
             self.machine.apply_verdict(verdict, now);
         }
-        let needs_checks = self.machine.process.spec_to_check().is_some();
+        let needs_checks = self.machine.process.spec_to_check().is_some() && self.paused_until.is_none();
         self.monitor.take_if(|monitor| !needs_checks || monitor.has_panicked());
         if needs_checks
             && self.monitor.is_none()
@@ -282,7 +289,11 @@ impl Task {
                 socket.state().set_deadline(time_left);
             }
             if let Some((desired, _)) = &self.guard {
-                super::send_if_changed(desired, run.desired_state());
+                let mut state = run.desired_state();
+                if !state.paused && self.paused_until.is_some() {
+                    state = DesiredState { paused: true, resume_at: self.paused_until, ..state };
+                }
+                super::send_if_changed(desired, state);
             }
             if let Some(socket) = &self.socket {
                 socket.state().set_partitions(run.partitions());
