@@ -1,9 +1,8 @@
-//! `http_client`: sends one request for each event or batch. A response of any status is emitted as an event, and
-//! acknowledges the request's event. With `retry_errors`, or if `out` is not connected, only 2xx does, and the hub's
-//! delivery policy handles the other statuses.
+//! `http_client`: sends one request for each event or batch. A response that the flow accepts is emitted as an event, and
+//! acknowledges the request's event. The hub's delivery policy handles the others.
 
 use super::shared::http::client::{Auth, Client, DEFAULT_CONCURRENCY, Request, Response};
-use super::shared::http::retry::{DeliveryError, RequestRetry, Unavailable};
+use super::shared::http::retry::{DeliveryError, RequestRetry, Unavailable, is_unavailable};
 use super::shared::http::{
     MimeFormats, MimeMapping, headers_from_config, headers_from_value, headers_to_value, reply_outlet,
 };
@@ -13,7 +12,7 @@ use super::shared::tls::TlsSetting;
 use super::{Connector, ConnectorSettings};
 use crate::event::Event;
 use crate::hub::{Context, Delivery, Ticket};
-use crate::log::{log_line, reject_unused_setting};
+use crate::log::reject_unused_setting;
 use crate::prelude::*;
 
 use anyhow::{Context as _, Result, anyhow};
@@ -22,7 +21,6 @@ use hyper::header::{AUTHORIZATION, HeaderMap};
 use hyper::{Method, StatusCode};
 use reqwest::Url;
 use serde::Deserialize;
-use std::cell::Cell;
 use std::num::NonZeroUsize;
 
 /// The `http_client` connector, which sends each event as an HTTP request and emits the response.
@@ -32,8 +30,6 @@ pub(super) struct HttpClient {
     method: Method,
     headers: HeaderMap,
     formats: MimeFormats,
-    /// Whether the next server error that acknowledges its event causes a warning.
-    must_warn: Cell<bool>,
 }
 
 #[derive(Default, Deserialize)]
@@ -48,7 +44,7 @@ struct Config {
     timeout: Option<u64>,
     tls: Option<TlsSetting>,
     mime_mapping: MimeMapping,
-    /// Whether only 2xx acknowledges an event even if `out` is connected.
+    /// `true` accepts only 2xx, and `false` passes every status to `out`.
     retry_errors: Option<bool>,
 }
 
@@ -74,7 +70,6 @@ impl Connector for HttpClient {
             method: config.method.as_deref().map_or(Ok(Method::POST), parse_method)?,
             headers: headers_from_config(&config.headers)?,
             formats: MimeFormats::new(settings, &config.mime_mapping)?,
-            must_warn: Cell::new(config.retry_errors.is_none()),
             config,
         })
     }
@@ -142,8 +137,7 @@ impl HttpClient {
         loop {
             let failure = match client.send(request).await {
                 Ok(response) if response.head.status.is_success() => return Ok(response),
-                Ok(response) if context.has_output() && self.config.retry_errors != Some(true) => {
-                    self.warn_of_unretried(context, response.head.status);
+                Ok(response) if context.has_output() && self.is_for_flow(request, response.head.status) => {
                     return Ok(response);
                 }
                 Ok(Response { head, .. }) => {
@@ -162,14 +156,12 @@ impl HttpClient {
         }
     }
 
-    fn warn_of_unretried(&self, context: Context<'_>, status: StatusCode) {
-        let is_transient = status.is_server_error() || matches!(status.as_u16(), 408 | 429);
-        if is_transient && self.must_warn.take() {
-            log_line(format_args!(
-                "warning: connector {}: an event counts as delivered despite the status {status}, because `out` is \
-                 connected; set `retry_errors` to true to retry such events, or to false if the flow handles them",
-                context.connector().name()
-            ));
+    /// Whether the flow handles this status, which is not 2xx. By default it handles only the answer to a lookup, such as
+    /// 404: that request carries no event that could be lost.
+    fn is_for_flow(&self, request: &Request, status: StatusCode) -> bool {
+        match self.config.retry_errors {
+            Some(retry_errors) => !retry_errors,
+            None => request.method.is_safe() && !status.is_server_error() && !is_unavailable(status),
         }
     }
 

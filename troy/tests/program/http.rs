@@ -100,17 +100,21 @@ fn requests_reuse_their_connection_and_take_credentials_from_the_url() {
 }
 
 #[test]
-fn with_out_connected_an_error_status_is_retried_only_on_request_and_else_causes_a_warning() {
+fn with_out_connected_an_error_status_is_retried_unless_the_flow_handles_it() {
     let print = route_through("sink", "print", "select $http_client.response.status from in into out;", "io");
-    for (config, statuses, warnings) in
-        [("", [503, 500], 1), (r#", "retry_errors": false"#, [503, 500], 0), (r#", "retry_errors": true"#, [200; 2], 0)]
-    {
-        let server = MockServer::start(|_, earlier| {
-            Reply::Status([503, 500].get(earlier.len()).copied().unwrap_or(200), "{}".to_owned())
+    for (config, errors, statuses) in [
+        ("", [503, 500], [200, 200]),
+        ("", [404, 200], [200, 200]),
+        (r#", "method": "GET""#, [500, 404], [404, 200]),
+        (r#", "method": "GET", "retry_errors": true"#, [500, 404], [200, 200]),
+        (r#", "retry_errors": false"#, [503, 500], [503, 500]),
+    ] {
+        let server = MockServer::start(move |_, earlier| {
+            Reply::Status(errors.get(earlier.len()).copied().unwrap_or(200), "{}".to_owned())
         });
         let sink = http_sink(&server, &format!(r#", "concurrency": 1{config}"#));
         let mut flow = start_file_flow("1\n2\n", PASSTHROUGH, &[sink, print.clone()]);
-        assert_eq!(flow.wait_for_exit(0).matches("retry_errors").count(), warnings, "{config}");
+        flow.wait_for_exit(0);
         assert_eq!(flow.events(), statuses, "{config}");
     }
 }

@@ -105,13 +105,14 @@ fn replies_are_routed_back_through_tls_clients_and_servers() {
     let tls = r#""tls": {"cert": "cert.pem", "key": "key.pem"}"#;
     let ca = r#""tls": {"cafile": "cert.pem"}"#;
     let ca_with_domain = r#""tls": {"cafile": "cert.pem", "domain": "dock"}"#;
+    let client = r#""auth": {"bearer": "t"}, "retry_errors": false"#;
     let respond = r#"define script s script
         let $http_server.response = {"status": 418}; [event + 1, $http_server.request.headers.authorization[0]]
       end; create script s; select event from in into s; select event from s into out;"#;
     let statements = [
         connector("a", "tcp_client", &format!(r#"{JSON_LINES}, config = {{"url": "{outer}", {ca_with_domain}}}"#)),
         connector("b", "tcp_server", &format!(r#"{JSON_LINES}, config = {{"url": "{outer}", {tls}}}"#)),
-        connector("c", "http_client", &format!(r#"config = {{"url": "{inner}", "auth": {{"bearer": "t"}}, {ca}}}"#)),
+        connector("c", "http_client", &format!(r#"config = {{"url": "{inner}", {client}, {ca}}}"#)),
         connector("d", "http_server", &format!(r#"config = {{"url": "https://{inner}", {tls}}}"#)),
         route_through("io", "p1", PASSTHROUGH, "a"),
         route_through("b", "p2", PASSTHROUGH, "c"),

@@ -38,13 +38,17 @@ impl Unavailable {
 
     /// Classifies a response with an error status. Returns `error` itself if the status is a refusal.
     pub(crate) fn from_status(head: &Parts, error: anyhow::Error) -> Result<Self, anyhow::Error> {
-        let is_ambiguous = match head.status.as_u16() {
-            401 | 407 | 408 | 429 | 503 | 507 => false,
-            502 | 504 => true,
-            _ => return Err(error),
-        };
+        if !is_unavailable(head.status) {
+            return Err(error);
+        }
+        let is_ambiguous = matches!(head.status.as_u16(), 502 | 504);
         Ok(Self { error, retry_after: retry_after(head).unwrap_or_default().min(MAX_RETRY_AFTER), is_ambiguous })
     }
+}
+
+/// Whether a status says that the server cannot take any request now.
+pub(crate) fn is_unavailable(status: hyper::StatusCode) -> bool {
+    matches!(status.as_u16(), 401 | 407 | 408 | 429 | 502 | 503 | 504 | 507)
 }
 
 /// Parses `Retry-After`, which is a number of seconds or a date.
