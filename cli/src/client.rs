@@ -94,7 +94,11 @@ async fn resolve_target(globals: &Globals) -> anyhow::Result<(Client, Option<Str
             output::message(&format!(
                 "using the running `longshore dev`; for the context '{name}', add --context {name}"
             ));
+            contexts::mark_bypassed()?;
             return Ok((Client::new(&dev)?, None));
+        }
+        if contexts::is_bypassed()? {
+            return_to_context(&name).await?;
         }
         // Name the context, because the same command targets `longshore dev` whenever that is running.
         if std::io::stderr().is_terminal() {
@@ -110,6 +114,17 @@ async fn resolve_target(globals: &Globals) -> anyhow::Result<(Client, Option<Str
         crate::error::SEARCHED_DIRS.get_or_init(find::searched_dirs);
     }
     Ok((Client::new(address.as_deref().unwrap_or(DEFAULT_ADDRESS))?, None))
+}
+
+/// Asks before the first command after `longshore dev` has ended, because it may still be meant for that cluster.
+async fn return_to_context(name: &str) -> anyhow::Result<()> {
+    let fact = "your last command went to `longshore dev`, which has ended";
+    if output::is_interactive() && output::confirm(&format!("{fact}. Return to the context '{name}'?")).await? {
+        return contexts::set_current(Some(name));
+    }
+    let advice =
+        format!("to return to the context '{name}', run `longshore context use {name}`, or add --context {name}");
+    Err(CliError::usage(format!("{fact}; {advice}")).into())
 }
 
 /// Returns the client and token of a saved context. With `api_address`, the client uses only that address.

@@ -18,6 +18,9 @@ use std::path::{Path, PathBuf};
 /// The name of the file that stores the name of the current context.
 const CURRENT_CONTEXT_FILE: &str = "current";
 
+/// Exists from a command that went to `longshore dev` instead of the current context, until a context is selected.
+const BYPASSED_FILE: &str = "bypassed";
+
 /// The addresses and credentials for one cluster.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Context {
@@ -60,13 +63,22 @@ pub(crate) fn current() -> anyhow::Result<Option<String>> {
 
 /// Selects the current context, or clears the selection if `name` is `None`.
 pub(crate) fn set_current(name: Option<&str>) -> anyhow::Result<()> {
-    let path = contexts_dir()?.join(CURRENT_CONTEXT_FILE);
+    let dir = contexts_dir()?;
     match name {
-        Some(name) => write_private_file(&path, &format!("{name}\n")),
-        None => ignore_not_found(fs::remove_file(&path))
-            .map(drop)
-            .with_context(|| format!("cannot remove {}", path.display())),
+        Some(name) => write_private_file(&dir.join(CURRENT_CONTEXT_FILE), &format!("{name}\n"))?,
+        None => remove_if_present(&dir.join(CURRENT_CONTEXT_FILE))?,
     }
+    remove_if_present(&dir.join(BYPASSED_FILE))
+}
+
+/// Records that a command has gone to `longshore dev` instead of the current context.
+pub(crate) fn mark_bypassed() -> anyhow::Result<()> {
+    if is_bypassed()? { Ok(()) } else { write_private_file(&contexts_dir()?.join(BYPASSED_FILE), "") }
+}
+
+/// Whether a command has gone to `longshore dev` since the current context was selected.
+pub(crate) fn is_bypassed() -> anyhow::Result<bool> {
+    Ok(contexts_dir()?.join(BYPASSED_FILE).exists())
 }
 
 /// Returns the names of all saved contexts, sorted.
@@ -145,6 +157,10 @@ fn write_private_file(path: &Path, text: &str) -> anyhow::Result<()> {
     let mut file = OutputFile::create(path)?;
     file.file().write_all(text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))?;
     file.commit(0o600)
+}
+
+fn remove_if_present(path: &Path) -> anyhow::Result<()> {
+    ignore_not_found(fs::remove_file(path)).map(drop).with_context(|| format!("cannot remove {}", path.display()))
 }
 
 /// Maps a `NotFound` error to `None`.

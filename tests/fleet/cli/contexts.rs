@@ -125,6 +125,8 @@ fn flags_variables_and_dev_take_precedence_over_the_current_context() {
     });
     assert_eq!(user.run_ok("--context prod kv get place"), "prod");
     drop(dev);
+    user.assert_fails("kv put place dev", 2, "longshore context use prod");
+    user.run_ok("context use prod");
     assert_eq!(user.run_ok("kv get place"), "prod");
 
     std::fs::write(home.join(".longshore/contexts/cut.toml"), "api = [").unwrap();
