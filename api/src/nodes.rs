@@ -236,8 +236,8 @@ responses! {
         /// The instances that are short of a worker because of the drain. Release 0.1.0 omits this.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stranded: Option<Vec<Stranded>>,
-        /// The tasks that had failed under the restart policy `never`, and now run again. Only in the response that
-        /// starts the drain.
+        /// The tasks that had failed under the restart policy `never`, which the drain has stopped so that they do not
+        /// run again. Only in the response that starts the drain.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub failed_jobs: Vec<String>,
         /// The longest `stop.timeout` of any task since the worker started, in milliseconds.

@@ -20,9 +20,9 @@ routes! {
     /// Upgrades the connection to a session for one command in the environment of a running task.
     EXEC: POST "/v1/tasks/{task}/exec", Admin, ((), ()) -> Raw, site(), status(101),
         headers(&[("Upgrade", "`longshore/1`, with `Connection: upgrade`")]);
-    /// Restarts a task, unless it runs and is known to be unable to start again.
+    /// Restarts a task.
     RESTART: POST "/v1/tasks/{task}/restart", Operate, ((), ()) -> Json<TaskChanged>, site();
-    /// Restarts a task, even if it is known to be unable to start again.
+    /// Restarts a task with the consent `force`.
     FORCE_RESTART: POST "/v1/tasks/{task}/restart/force", Operate, ((), ()) -> Json<TaskChanged>, site();
     /// Restarts one service of a task's Compose project. The task's worker must be connected.
     RESTART_SERVICE: POST "/v1/tasks/{task}/services/{service}/restart", Operate, ((), ()) -> Json<ServiceRestart>, site();
@@ -138,7 +138,7 @@ responses! {
         /// The task's worst problem, or a critical one of its machine. Present only in lists with `problems=true`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub problem: Option<crate::status::WorstProblem>,
-        /// What a restart or a stop has interrupted. Present only in the response to that request.
+        /// What a restart or a stop interrupts. Present only when one task is shown, and in the response to that request.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub interruptions: Vec<String>,
         /// Why the task's worker does not start it. Releases before 0.7 omit this.

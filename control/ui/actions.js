@@ -1,12 +1,13 @@
 // Buttons that change the cluster. They appear only if the session's scope allows the action, and need confirmation.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { ApiError, asApiError, hasScope } from "./api.js";
+import { ApiError, accepting, asApiError, get, hasScope } from "./api.js";
 import { toSentence } from "./format.js";
 import { html } from "./html.js";
 import { refresh, useEvent } from "./live.js";
 import { renderMessage, submitHandler } from "./parts.js";
 
+/** @import { Danger } from "api" */
 /** @import { Content } from "./html.js" */
 /**
  * @typedef {object} Preview What an action would change, according to the server.
@@ -33,6 +34,16 @@ export const requestConfirmation = (confirmation) => dispatchEvent(new CustomEve
 /** @param {Confirmation & {scope?: "operate" | "admin"}} props */
 export const Action = ({ scope = "operate", ...confirmation }) =>
   hasScope(scope) && html`<button type="button" class="action" onClick=${() => requestConfirmation(confirmation)}>${confirmation.label}</button>`;
+
+/** @param {string[]} warnings */
+export const warningList = (warnings = []) => warnings.map((text) => html`<p class="error">${renderMessage(toSentence(text))}</p>`);
+
+/**
+ * Previews what stopping a node's tasks, or one task, interrupts.
+ * @param {string} path The node or the task.
+ * @returns {Promise<Preview>}
+ */
+export const previewInterruptions = async (path) => ({ content: warningList((await get(path)).interruptions), isCurrent: async () => true });
 
 /** @param {unknown} caught */
 export function describeFailure(caught) {
@@ -74,24 +85,32 @@ function usePreview(load) {
 /** @param {{confirmation: Confirmation, onResult: (text: string) => void, onClose: () => void}} props */
 function Dialog({ confirmation, onResult, onClose }) {
   const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
+  const cancel = useRef(/** @type {HTMLButtonElement | null} */ (null));
   const [{ busy, error }, setProgress] = useState({ busy: false, error: "" });
+  // The dangers for which the server has refused the action. Confirming again accepts them.
+  const [dangers, setDangers] = useState(/** @type {Danger[]} */ ([]));
   const { preview, failure, isMissing, reload } = usePreview(confirmation.preview);
   useLayoutEffect(() => dialog.current?.showModal(), []);
   const handleSubmit = submitHandler(async (fields) => {
     setProgress({ busy: true, error: "" });
     try {
       if (preview && !(await preview.isCurrent())) {
+        setDangers([]);
         await reload();
         throw new ApiError("something has changed since this dialog opened. Check the new plan above", 409, "not_done");
       }
-      onResult(await confirmation.run(fields));
+      onResult(await accepting(dangers, () => confirmation.run(fields)));
       dialog.current?.close();
     } catch (caught) {
-      setProgress({ busy: false, error: describeFailure(caught) });
+      const refused = asApiError(caught).dangers;
+      if (refused.length > 0) setDangers([...dangers, ...refused]);
+      setProgress({ busy: false, error: refused.length > 0 ? "" : describeFailure(caught) });
       if (!dialog.current?.open) onResult(describeFailure(caught));
     }
     refresh();
   });
+  // A second press of Enter must not accept a danger that was not read.
+  useLayoutEffect(() => void (dangers.length > 0 && cancel.current?.focus()), [dangers]);
   const handleClose = () => {
     // After a click in the dialog, Chromium restores a field's focus but not its caret, and ignores typing.
     const field = document.activeElement;
@@ -103,16 +122,21 @@ function Dialog({ confirmation, onResult, onClose }) {
   };
   return html`
     <dialog ref=${dialog} aria-labelledby="dialog-title" onClose=${handleClose}>
-      <form onSubmit=${handleSubmit}>
+      <form onSubmit=${handleSubmit} onInput=${() => setDangers([])}>
         <h2 id="dialog-title">${confirmation.title}</h2>
         ${isMissing && !failure && html`<p class="muted loading">Checking what would change…</p>`}
         ${failure && html`<p class="error" role="alert">${renderMessage(toSentence(failure))}</p>`}
         ${preview?.content}
         ${confirmation.children}
+        ${dangers.length > 0 && html`
+          <div class="banner" role="alert">
+            <strong>Refused.</strong>
+            ${dangers.map(({ text }) => html`<p>${renderMessage(toSentence(text))}</p>`)}
+          </div>`}
         ${error && html`<p class="error" role="alert">${renderMessage(error)}</p>`}
         <div class="tools">
-          <button type="button" autofocus=${confirmation.destructive} disabled=${busy} onClick=${() => dialog.current?.close()}>Cancel</button>
-          <button class=${confirmation.destructive ? "destructive" : "primary"} disabled=${busy || isMissing}>${confirmation.confirm ?? confirmation.label}</button>
+          <button type="button" ref=${cancel} autofocus=${confirmation.destructive} disabled=${busy} onClick=${() => dialog.current?.close()}>Cancel</button>
+          <button class=${confirmation.destructive || dangers.length > 0 ? "destructive" : "primary"} disabled=${busy || isMissing}>${confirmation.confirm ?? confirmation.label}${dangers.length > 0 && " anyway"}</button>
         </div>
       </form>
     </dialog>`;

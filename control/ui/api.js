@@ -1,6 +1,6 @@
 // A client for the public API, which authenticates with the session's token.
 
-/** @import { Session } from "api" */
+/** @import { Danger, Session } from "api" */
 /** @typedef {Record<string, string | number | boolean | null | undefined>} Query */
 
 export const SESSION_STORAGE_KEY = "longshore.session";
@@ -19,11 +19,13 @@ export class ApiError extends Error {
    * @param {string} message
    * @param {number} status 0 if no control node responded.
    * @param {string} outcome
+   * @param {Danger[]} dangers Why the request was refused.
    */
-  constructor(message, status, outcome = "unknown") {
+  constructor(message, status, outcome = "unknown", dangers = []) {
     super(message);
     this.status = status;
     this.outcome = outcome;
+    this.dangers = dangers;
   }
 }
 
@@ -68,6 +70,20 @@ export function signOut(reason = "") {
   dispatchEvent(new CustomEvent("signedout", { detail: reason }));
 }
 
+/** The value of the header `X-Longshore-Consent`, while an action runs. Dialogs are modal, so only one does. */
+let consent = "";
+
+/**
+ * Runs an action whose requests accept these dangers.
+ * @template T
+ * @param {Danger[]} dangers
+ * @param {() => Promise<T>} action
+ */
+export function accepting(dangers, action) {
+  consent = [...new Set(dangers.map((danger) => danger.consent))].join(", ");
+  return action().finally(() => (consent = ""));
+}
+
 /** @param {Query} query */
 export function queryString(query) {
   const entries = Object.entries(query).filter(([, value]) => value !== undefined && value !== null && value !== "");
@@ -80,14 +96,14 @@ export function queryString(query) {
  */
 async function send(path, { method = "GET", body, token: givenToken, signal }) {
   const token = PUBLIC_PATHS.includes(path) ? undefined : (givenToken ?? currentSession()?.token);
-  const headers = { "content-type": "application/json", ...(token && { authorization: `Bearer ${token}` }) };
+  const headers = { "content-type": "application/json", ...(token && { authorization: `Bearer ${token}` }), ...(consent && { "x-longshore-consent": consent }) };
   const response = await fetch(`../v1/${path}`, { method, headers, body: JSON.stringify(body), signal, cache: "no-store" });
   if (response.ok) return response;
   // An error response without a problem document comes from a proxy.
   const problem = await response.json().catch(() => null);
   if (!problem?.detail) throw new ApiError(`a proxy responded with status ${response.status}`, 0);
   if (response.status === 401 && token && token === currentSession()?.token) signOut(problem.detail);
-  throw new ApiError(problem.detail, response.status, problem.outcome);
+  throw new ApiError(problem.detail, response.status, problem.outcome, problem.dangers);
 }
 
 /**

@@ -11,5 +11,6 @@ mod harness;
 mod login;
 mod operate;
 mod queries;
+mod refusals;
 mod sessions;
 mod views;

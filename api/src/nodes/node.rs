@@ -88,7 +88,7 @@ responses! {
         /// Only in the response to an update: the instances whose task on this worker ends because of its new labels.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub ended_instances: Vec<String>,
-        /// What a drain has interrupted. Present only in the response to that request.
+        /// What a drain interrupts. Present only when one node is shown, and in the response to a drain.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub interruptions: Vec<String>,
         /// If a task ends or loses its site directory: the arguments of `longshore node label` that undo the update.

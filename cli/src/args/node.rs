@@ -176,6 +176,9 @@ pub struct Drain {
     /// How long to wait for tasks to exit before killing them [default: each task's stop timeout]
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub deadline: Option<Duration>,
+    /// Drain even if a failed job runs again, or a site with several tasks keeps no working one
+    #[arg(long)]
+    pub force: bool,
 }
 
 /// `longshore node label`

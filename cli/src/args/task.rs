@@ -32,7 +32,7 @@ pub enum Task {
         /// Restart only this service of a Compose project
         #[arg(long)]
         service: Option<String>,
-        /// Stop the task even if it is known to be unable to start again
+        /// Stop the task even if it cannot start again, or the other tasks of its site are down
         #[arg(long, conflicts_with = "service")]
         force: bool,
     },
@@ -40,6 +40,9 @@ pub enum Task {
     Stop {
         /// Name of the task (counter-2), or INSTANCE@NODE (counter@ulm-1)
         task: String,
+        /// Stop the task even if the other tasks of its site are down
+        #[arg(long)]
+        force: bool,
     },
     /// Print the logs of a task, or of all tasks of an instance
     Logs(Logs),

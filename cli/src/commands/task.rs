@@ -15,7 +15,7 @@ use crate::common::task::{
 use crate::output::print_fields;
 use crate::output::warn;
 use crate::output::{self, Table};
-use longshore_api::Code;
+use longshore_api::Consent;
 use longshore_api::tasks::{self, Container, Task, TaskChanged, TaskQuery};
 
 /// Runs a `longshore task` subcommand.
@@ -41,13 +41,7 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
             })
         }
         Args::Restart { task, service: None, force } => {
-            let changed = match remote.api.call(tasks::RESTART, [&task]).await {
-                // A control node before 0.9.0 lacks the other route.
-                Err(error) if force && error.code() == Code::Conflict => {
-                    remote.api.call(tasks::FORCE_RESTART, [&task]).await?
-                }
-                result => result?,
-            };
+            let changed = remote.api.call(if force { tasks::FORCE_RESTART } else { tasks::RESTART }, [&task]).await?;
             print_changed(remote, &changed, &format!("restarting task {task}"))?;
             if let TaskChanged::Task(task) = changed {
                 warn(
@@ -63,7 +57,8 @@ pub(crate) async fn task(remote: &Remote, args: Args) -> anyhow::Result<()> {
             }
             Ok(())
         }
-        Args::Stop { task } => {
+        Args::Stop { task, force } => {
+            let remote = &remote.consenting(Consent::Force, force);
             let before = task_before_stop(&remote.api, &task).await;
             print_changed(remote, &remote.api.call(tasks::STOP, [&task]).await?, &format!("stopping task {task}"))?;
             warn(describe_left_behind(before.as_slice()).as_deref());

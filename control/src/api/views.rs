@@ -7,6 +7,7 @@ pub(super) mod data;
 pub(super) mod delivery;
 pub(super) mod enums;
 pub(super) mod instances;
+pub(super) mod interruptions;
 pub(super) mod lines;
 pub(super) mod nodes;
 pub(super) mod outbox;

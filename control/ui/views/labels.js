@@ -1,7 +1,7 @@
 // A node's labels and where each comes from. A change shows the server's dry run before it can be confirmed.
 
 import { useRef, useState } from "preact/hooks";
-import { Action, requestConfirmation } from "../actions.js";
+import { Action, requestConfirmation, warningList } from "../actions.js";
 import { hasScope, isSiteLimited, queryString, write } from "../api.js";
 import { html } from "../html.js";
 import { Panel, definitionList, detail, submitHandler, table } from "../parts.js";
@@ -63,6 +63,7 @@ function labelChange(node, labels) {
       const plans = await dryRun();
       const content = html`
         ${plans.length ? plans.map(instancePlan) : html`<p>No task starts, ends or restarts.</p>`}
+        ${warningList(plans.flatMap((plan) => plan.warnings ?? []))}
         ${isOffline(node.state) && html`<p class="error">${node.name} is offline: its tasks change when it reconnects.</p>`}`;
       return { content, isCurrent: async () => effects(await dryRun()) === effects(plans) };
     },

@@ -1,6 +1,6 @@
 // The view of one node: its machine, tasks, logs, data and actions.
 
-import { Action } from "../actions.js";
+import { Action, previewInterruptions } from "../actions.js";
 import { ApiError, get, getLines, getPage, hasScope, isSiteLimited, write } from "../api.js";
 import { formatCount, formatSize } from "../format.js";
 import { html } from "../html.js";
@@ -88,7 +88,7 @@ const details = (node) => definitionList([
 ]);
 
 /** @param {{node: Node}} props */
-function Actions({ node: { id, name, wanted, tasks, failed_jobs: failedJobs, missing_data: missingData, state: currentState } }) {
+function Actions({ node: { id, name, wanted, tasks, missing_data: missingData, state: currentState } }) {
   const offlineWarning = isOffline(currentState) ? `${name} is offline: the drain takes effect when it reconnects.` : "";
   /** @type {(state: string, done: string) => (fields: Record<string, string>) => Promise<string>} */
   const setState = (state, message) => async ({ seconds }) => {
@@ -106,9 +106,9 @@ function Actions({ node: { id, name, wanted, tasks, failed_jobs: failedJobs, mis
         <p>Its tasks keep running, and it gets no new ones.</p>
       <//>`}
     ${wanted !== "drained" && html`
-      <${Action} label="Drain" destructive title="Drain ${name}?" run=${setState("drained", `Requested the drain of ${name}. ${offlineWarning}`)}>
+      <${Action} label="Drain" destructive title="Drain ${name}?" preview=${() => previewInterruptions(`nodes/${id}`)}
+        run=${setState("drained", `Requested the drain of ${name}. ${offlineWarning}`)}>
         <p>This stops ${formatCount(tasks, "task")}. Those that can run elsewhere move to other workers.</p>
-        ${failedJobs && html`<p class="error">These failed jobs will run again: ${failedJobs.join(", ")}.</p>`}
         ${offlineWarning && html`<p class="error">${offlineWarning}</p>`}
         <label>Seconds until SIGKILL <input name="seconds" type="number" min="1" max="86400" placeholder="default" /></label>
       <//>`}`;

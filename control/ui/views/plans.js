@@ -1,6 +1,6 @@
 // Actions that start or continue a rollout. Except for an upgrade, their dialogs show the server's dry run.
 
-import { Action } from "../actions.js";
+import { Action, warningList } from "../actions.js";
 import { ApiError, get, write } from "../api.js";
 import { formatCount, formatNames, formatSize, humanize } from "../format.js";
 import { html } from "../html.js";
@@ -50,7 +50,7 @@ async function previewRequest(name, verb, body, render) {
   const { plan } = await postToInstance(name, verb, { ...body, dry_run: true });
   if (!plan) throw new ApiError("the control node did not return a plan", 500);
   const isCurrent = async () => changeKey(await getInstance(name, "linearizable")) === changeKey(instance);
-  return { content: render(plan, instance), isCurrent };
+  return { content: html`${render(plan, instance)}${warningList(plan.warnings)}`, isCurrent };
 }
 
 /** @type {(from: Content, to: Content) => Content} */

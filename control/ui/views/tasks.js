@@ -1,7 +1,7 @@
 // Lists of tasks: of the cluster, of an instance, or of a worker.
 
 import { useEffect } from "preact/hooks";
-import { Action } from "../actions.js";
+import { Action, previewInterruptions } from "../actions.js";
 import { get, getPage, hasScope, write } from "../api.js";
 import { formatDateTime, formatSize, formatSource, humanize } from "../format.js";
 import { html } from "../html.js";
@@ -163,7 +163,8 @@ function tasksPanel(live, { instance, node, query }, selectedTask) {
           [hasScope("operate") ? "Actions" : "Output", (task) => html`
             <div class="tools">
               <a class="button" href=${logsLink(task)} aria-current=${task.task === selectedTask ? "true" : null}>Logs</a>
-              <${Action} label="Restart" destructive title="Restart ${describe(task)}?" run=${() => restart(task)}>
+              <${Action} label="Restart" destructive title="Restart ${describe(task)}?" run=${() => restart(task)}
+                preview=${() => previewInterruptions(`tasks/${encodeURIComponent(task.task)}`)}>
                 <p>The task stops and starts again.</p>
                 ${isOffline(task.node_state) && html`<p class="error">${offlineWarning(task)}</p>`}
               <//>

@@ -7,13 +7,13 @@
 //! An operation waits only for what is in progress or broken, and never for another that waits. This runs outside apply,
 //! which only rejects a decision that another one has overtaken.
 
+mod interruptions;
 mod reboots;
 mod wait;
-mod warnings;
 
+pub use interruptions::{Interruption, interruptions};
 pub use reboots::{RebootGate, awaits_exit};
 pub use wait::{Wait, WaitReason};
-pub use warnings::interruption_warnings;
 
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::rollout::RolloutSubject;

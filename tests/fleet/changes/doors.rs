@@ -6,7 +6,9 @@ use crate::harness::changes::{Fleet, WITH_PASSWORD, assert_mentions};
 use crate::harness::process::{stderr, wait_feature_level, wait_for};
 use crate::harness::scale::scaled;
 use crate::harness::secrets::{put, try_put, wait_task};
+use crate::harness::shell::Tmux;
 use crate::harness::workers::wait_responsive;
+use longshore_testkit::has_executables;
 use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -137,7 +139,7 @@ fn try_bad_moments(fleet: &Fleet, sites: usize) {
 }
 
 #[test]
-fn a_command_for_one_task_warns_of_the_last_till_and_stops_none_that_cannot_return() {
+fn a_command_stops_neither_the_last_of_two_tills_nor_one_that_cannot_return() {
     let fleet = Fleet::start(1, "");
     wait_feature_level(&fleet.cli);
     let shop = join(&fleet, "shop", &[]);
@@ -146,8 +148,14 @@ fn a_command_for_one_task_warns_of_the_last_till_and_stops_none_that_cannot_retu
     fleet.deploy("sign", "");
     fleet.run("flow start sign --min-ready 1s --wait", 0);
     let warning = "this stops the last working task of sign in ulm";
+    assert_mentions(&fleet.run("node drain --where site=ulm", 4), &[warning, "--force"]);
+    fleet.run("task stop sign@w1", 0);
+    wait_task(&fleet.cli, "sign", "w1", |task| task["state"] == "stopped");
+    for command in ["task stop sign@ulm", "task restart sign@ulm", "node drain ulm"] {
+        assert_mentions(&fleet.run(command, 4), &[warning, "--force"]);
+    }
     assert!(!fleet.run("node drain w1", 0).contains(warning));
-    assert_mentions(&fleet.run("task stop sign@ulm", 0), &[warning]);
+    assert_mentions(&fleet.run("task stop sign@ulm --force", 0), &[warning]);
 
     put(&fleet.cli, &["till/db", "--where", "site=ulm"], "db1");
     fleet.deploy("till", WITH_PASSWORD);
@@ -162,4 +170,26 @@ fn a_command_for_one_task_warns_of_the_last_till_and_stops_none_that_cannot_retu
     assert!(fleet.is_running("till-ulm"));
     fleet.run("task restart till@ulm --force", 0);
     wait_task(&fleet.cli, "till", "ulm", |task| task["waiting"] == "secret");
+}
+
+#[test]
+fn a_terminal_asks_about_a_refusal_and_goes_ahead_only_on_yes() {
+    if !has_executables(&["tmux"]) {
+        return;
+    }
+    let fleet = Fleet::start(2, "");
+    wait_feature_level(&fleet.cli);
+    fleet.run("node label --where role=worker site=ulm", 0);
+    fleet.deploy("sign", "");
+    fleet.run("flow start sign --min-ready 1s --wait", 0);
+    let tmux = Tmux::start(&fleet.cli);
+    for (answer, code, wanted) in [("n", 4, "ready"), ("y", 0, "drained")] {
+        tmux.type_line(&format!(
+            r#"printf "$((1 + 1)){answer} "; "$LONGSHORE" node drain --where site=ulm; echo "exit=$?""#
+        ));
+        tmux.wait_text(&format!("2{answer} danger: this stops the last working task of sign in ulm\nGo ahead anyway?"));
+        tmux.type_line(answer);
+        tmux.wait_text(&format!("exit={code}"));
+        assert_eq!(fleet.cli.json(&["node", "show", "w1"])["wanted"], wanted);
+    }
 }

@@ -26,7 +26,7 @@ fn wait_failed(cli: &Cli, runs: &str) {
 }
 
 #[test]
-fn failed_job_runs_again_after_a_put_or_a_drain_but_not_after_a_relabel() {
+fn failed_job_runs_again_only_after_a_put_or_a_forced_drain() {
     let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.controls[0].start(&["--bootstrap"]);
     let cli = cluster.cli(0);
@@ -50,11 +50,16 @@ fn failed_job_runs_again_after_a_put_or_a_drain_but_not_after_a_relabel() {
     put("site=b", "c");
     wait_failed(&cli, "ac");
 
-    let warning = stderr(&cli.run(&["node", "drain", "shop"]));
-    assert!(warning.contains("will run again") && warning.contains("job-"), "{warning}");
+    let refused = cli.run(&["node", "drain", "shop"]);
+    assert!(refused.status.code() == Some(4) && stderr(&refused).contains("will run again"), "{refused:?}");
+    assert_eq!(cli.json(&["node", "show", "shop"])["wanted"], "ready");
+    cli.text(&["node", "drain", "shop", "--force"]);
     cli.text(&["node", "ready", "shop"]);
     wait_failed(&cli, "acc");
     let socket = cluster.dir.path().join("shop/data/s/worker.sock");
-    let warning = stderr(&Command::new(BINARY).args(["drain", "--socket"]).arg(socket).output().unwrap());
-    assert!(warning.contains("will run again") && warning.contains("job-"), "{warning}");
+    let note = stderr(&Command::new(BINARY).args(["drain", "--socket"]).arg(socket).output().unwrap());
+    assert!(note.contains("stay stopped") && note.contains("job-"), "{note}");
+    cli.text(&["node", "ready", "shop"]);
+    wait_state(&cluster, "shop", "ready");
+    assert_eq!(cli.json(&["task", "list"])[0]["state"], "stopped");
 }

@@ -10,9 +10,9 @@ use crate::common::nodes::warn_of_expiry;
 use crate::error::{CliError, Exit};
 use crate::output::warn;
 use crate::output::{self, Format, sanitize};
-use longshore_api::Client;
 use longshore_api::nodes::{self, DrainQuery, Node, NodeQuery, NodeState, NodeUpdate, Stranded, WantedState};
 use longshore_api::tasks::TaskQuery;
+use longshore_api::{Client, Consent};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,7 @@ const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Runs `longshore node drain`: marks the target workers as drained, and waits until their tasks have stopped.
 pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
+    let remote = &remote.consenting(Consent::Force, args.force);
     let state = Some(WantedState::Drained);
     let deadline_ms = args.deadline.map(to_millis);
     let node = args.targets.nodes.first().filter(|_| args.targets.nodes.len() == 1).cloned();
@@ -34,7 +35,6 @@ pub(super) async fn drain(remote: &Remote, args: &Drain) -> anyhow::Result<()> {
         update_nodes(remote, &args.targets, &NodeUpdate { state, deadline_ms, ..NodeUpdate::default() }).await?;
     warn_of_expiry(&updated);
     warn_of_interruptions(&updated);
-    warn_of_failed_jobs(updated.iter().flat_map(|node| &node.failed_jobs));
     let ids: BTreeSet<String> = updated.into_iter().map(|node| node.id).collect();
     tasks.retain(|task| ids.contains(&task.node));
     warn(delivery::describe_left_behind(&tasks).as_deref());
@@ -95,18 +95,6 @@ fn warn_of_stranded<'a>(stranded: impl Iterator<Item = &'a Stranded>) {
     let warnings: BTreeSet<String> = stranded.map(warning).collect();
     for warning in &warnings {
         output::message(warning);
-    }
-}
-
-/// Warns that a drain gives failed jobs another run, despite their restart policy.
-fn warn_of_failed_jobs<'a>(tasks: impl Iterator<Item = &'a String>) {
-    let tasks: Vec<String> = tasks.map(|task| sanitize(task)).collect();
-    if !tasks.is_empty() {
-        output::message(&format!(
-            "warning: these failed jobs will run again despite restart.policy = \"never\", on another worker or when this one is \
-             ready: {}. `longshore flow stop` ends them; `longshore task stop` before a drain prevents this",
-            abbreviate_names(&tasks)
-        ));
     }
 }
 
@@ -191,7 +179,10 @@ pub(crate) async fn drain_local(globals: &Globals, args: &DrainLocal) -> anyhow:
     let client = crate::client::worker_client(globals, args.socket.as_deref()).await?;
     let query = DrainQuery { deadline_ms: args.deadline.map(to_millis) };
     let mut progress = client.call(nodes::DRAIN, []).query(&query).await?;
-    warn_of_failed_jobs(progress.failed_jobs.iter());
+    if !progress.failed_jobs.is_empty() {
+        let jobs = output::format_names(&progress.failed_jobs);
+        output::message(&format!("these failed jobs stay stopped until `longshore task restart`: {jobs}"));
+    }
     let give_up_at = Instant::now() + drain_timeout(args.deadline, progress.stop_timeout_ms);
     let mut last_remaining = 0;
     while progress.worker.state != NodeState::Stopped || progress.committed == Some(false) {

@@ -5,6 +5,7 @@ mod remove;
 mod settings;
 
 use crate::api::middleware::site::Site;
+use crate::api::views::interruptions::Interruptions;
 use crate::api::views::read::parse_selector;
 use crate::api::views::{status, summary};
 use crate::api::{Api, Routes, views};
@@ -117,7 +118,9 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Probl
     let site = input.extension::<Site>();
     let Input { path: [node], query, .. } = input;
     let state = site.view(api.read(query.consistency).await?);
-    Ok(api.describe_node(&state, state.nodes().find_node(&node)?))
+    let node = state.nodes().find_node(&node)?;
+    let interruptions = Interruptions::of_drain(&state, &[node.id]).on(node.id);
+    Ok(nodes::Node { interruptions, ..api.describe_node(&state, node) })
 }
 
 /// Dials the listening worker at the given URI.

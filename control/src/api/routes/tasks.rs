@@ -1,19 +1,19 @@
 //! `/v1/tasks`: lists, describes, restarts and stops tasks.
 
 use crate::api::middleware::site::Site;
+use crate::api::views::interruptions::Interruptions;
 use crate::api::views::read::parse_selector;
 use crate::api::views::tasks::{describe, effective_state, filter_by_instance_and_node, health, sorted};
 use crate::api::views::{changes, delivery, status, summary};
 use crate::api::{Api, Context, Routes};
 use crate::clock::now_ms;
 use longshore_api::tasks::{self, TaskChanged, TaskGone, TaskHealth, TaskQuery, TaskSummaryQuery};
-use longshore_api::{Consistency, Json, ReadQuery, Summary};
+use longshore_api::{Consent, Consents, Consistency, Danger, Json, ReadQuery, Summary};
 use longshore_http::{Input, Problem, Reply, convert, paginate};
 use longshore_problems::blockage;
-use longshore_state::gate::interruption_warnings;
 use longshore_state::{Command, Selector, State, Task};
+use longshore_wire::TaskId;
 use longshore_wire::task::TaskState;
-use longshore_wire::{Code, Failure, TaskId};
 use std::borrow::Cow;
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -21,9 +21,11 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(tasks::LIST, list)
         .add(tasks::SUMMARY, summary)
         .add(tasks::SHOW, show)
-        .add(tasks::RESTART, restart)
-        .add(tasks::FORCE_RESTART, |api, input| commit_task_command(api, input, Command::RestartTask))
-        .add(tasks::STOP, |api, input| commit_task_command(api, input, Command::StopTask))
+        .add(tasks::RESTART, |api, input| interrupt(api, input.consents(), input, Command::RestartTask))
+        .add(tasks::FORCE_RESTART, |api, input| {
+            interrupt(api, input.consents().with(Consent::Force, true), input, Command::RestartTask)
+        })
+        .add(tasks::STOP, |api, input| interrupt(api, input.consents(), input, Command::StopTask))
 }
 
 async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tasks::Task>>>, Problem> {
@@ -171,6 +173,7 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Probl
     let state = site.view(api.read(query.consistency).await?);
     let task = state.flows().find_task(&state.nodes().resolve_task(&task)?)?;
     let mut description = describe(&api, &state, task);
+    description.interruptions = Interruptions::of_stop(&state, &[task]).on(task.node);
     // These are asked for, not reported: they are then never stale, and cost no log entry.
     if matches!(
         effective_state(&api, &state, task),
@@ -183,19 +186,10 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Probl
     Ok(description)
 }
 
-async fn restart(api: Api, input: Input<1>) -> Result<TaskChanged, Problem> {
-    let state = input.extension::<Site>().view(api.read(Consistency::Linearizable).await?);
-    let task = state.nodes().resolve_task(&input.path[0])?;
-    if let Some(reason) = state.flows().task(&task).and_then(|task| state.flows().restart_obstacle(task)) {
-        let message = format!("the task '{task}' would not start again, because {reason}; --force restarts it anyway");
-        return Err(Failure::new(Code::Conflict, message).into());
-    }
-    commit_task_command(api, input, Command::RestartTask).await
-}
-
 /// Commits a restart or stop command for one task, and returns the task as it is afterwards.
-async fn commit_task_command(
+async fn interrupt(
     api: Api,
+    consents: Consents,
     input: Input<1>,
     command: fn(TaskId) -> Command,
 ) -> Result<TaskChanged, Problem> {
@@ -206,9 +200,18 @@ async fn commit_task_command(
     if site.selector().is_some() {
         before.flows().find_task(&task)?;
     }
-    let interruptions = interruption_warnings(&before, before.flows().task(&task).as_slice());
-    let interruptions = interruptions.into_values().flatten().collect();
-    api.group.propose_one(command(task.clone())).await?;
+    let command = command(task.clone());
+    let mut interruptions = Vec::new();
+    if let Some(task) = before.flows().task(&task) {
+        let mut effects = Interruptions::of_stop(&before, &[task]);
+        if let (Command::RestartTask(id), Some(reason)) = (&command, before.flows().restart_obstacle(task)) {
+            let text = format!("the task '{id}' would not start again, because {reason}");
+            effects.dangers.push(Danger::new(Consent::Force, text));
+        }
+        interruptions = effects.on(task.node);
+        consents.check(effects.dangers)?;
+    }
+    api.group.propose_one(command).await?;
     let state = site.view(api.read_after_write().await);
     Ok(match state.flows().task(&task) {
         Some(task) => TaskChanged::Task(Box::new(tasks::Task { interruptions, ..describe(&api, &state, task) })),

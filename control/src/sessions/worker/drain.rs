@@ -10,12 +10,14 @@ use longshore_wire::task::DesiredNodeState;
 use longshore_wire::worker::Drain;
 use longshore_wire::{Failure, NodeId, encode};
 
-/// Commits a worker's request to drain itself. Returns the failed jobs that will run again, if there are any.
+/// Commits a worker's request to drain itself. It may precede a shutdown, so it is never refused. Instead it stops the
+/// failed jobs that would run again, and returns them if there are any.
 pub(super) async fn start(group: &Group, worker: NodeId, Drain { grace_ms }: Drain) -> Result<Bytes, Failure> {
     let command = Command::SetDesiredState { nodes: vec![worker], desired: DesiredNodeState::Drained, grace_ms };
     let caller = format!("worker:{}", group.state().nodes().node_name(worker));
     let failed_jobs: Vec<_> = group.state().flows().ended_jobs().failed_on(worker).cloned().collect();
-    with_actor(caller, group.propose_one(command)).await.0?;
+    let commands = failed_jobs.iter().cloned().map(Command::StopTask).chain([command]).collect();
+    with_actor(caller, group.propose(commands)).await.0?.pop().transpose()?;
     Ok(if failed_jobs.is_empty() { Bytes::new() } else { encode(&failed_jobs).into() })
 }
 

@@ -3,6 +3,7 @@
 
 use crate::api::middleware::site::Site;
 use crate::api::views::changes;
+use crate::api::views::interruptions::Interruptions;
 use crate::api::views::nodes::{failed_jobs, missing_data};
 use crate::api::views::read::parse_selector;
 use crate::api::{Api, Context};
@@ -10,17 +11,16 @@ use crate::consensus::audit::mark_audited;
 use longshore_api::Consistency;
 use longshore_api::nodes::{self, LabelPlan, LabelTarget, NodeSelector, NodeUpdate};
 use longshore_http::{Input, Problem};
-use longshore_state::gate::interruption_warnings;
 use longshore_state::{Command, MAX_NODES_PER_COMMAND, Node, State};
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use std::collections::BTreeMap;
 
 /// Changes the desired state and the labels of one node.
 pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<nodes::Node, Problem> {
     let site = authorize_site(&input)?;
+    let consents = input.consents();
     let Input { path: [name], body: change, .. } = input;
     let state = site.view(api.read(Consistency::Linearizable).await?);
     let node = state.nodes().find_node(&name)?;
@@ -32,7 +32,9 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
     // A drain may remove these before the response is built.
     let failed_jobs = failed_jobs(&state, node);
     let missing_data = missing_data(&api.group.state(), node);
-    let interruptions = interruptions(&api, &[node.id], &change).remove(&node.id).unwrap_or_default();
+    let interruptions = interruptions(&api, &[node.id], &change);
+    consents.check(interruptions.dangers.clone())?;
+    let interruptions = interruptions.on(node.id);
     commit_node_update(&api, &change, addressed_roles(&state, node, &name, &change)?).await?;
     let after = site.view(api.read_after_write().await);
     let node = after
@@ -54,7 +56,7 @@ pub(super) async fn update_all(
 ) -> Result<Vec<nodes::Node>, Problem> {
     let site = authorize_site(&input)?;
     let selector = parse_selector(&input.query.selector, &site.view(api.group.state()))?;
-    let change = input.body;
+    let (consents, change) = (input.consents(), input.body);
     let state = site.view(api.read(Consistency::Linearizable).await?);
     let is_applicable = |node: &&Node| change.state.is_none() || node.is_worker();
     let nodes: Vec<NodeId> =
@@ -63,11 +65,12 @@ pub(super) async fn update_all(
         return Err(selector.no_match_error().into());
     }
     let before = api.group.state();
-    let mut interruptions = interruptions(&api, &nodes, &change);
+    let interruptions = interruptions(&api, &nodes, &change);
+    consents.check(interruptions.dangers.clone())?;
     commit_node_update(&api, &change, nodes.clone()).await?;
     let after = site.view(api.read_after_write().await);
     let describe = |node: &Node| {
-        let interruptions = interruptions.remove(&node.id).unwrap_or_default();
+        let interruptions = interruptions.on(node.id);
         let (failed_jobs, missing_data) = (failed_jobs(&state, node), missing_data(&before, node));
         with_ended_tasks(
             nodes::Node { failed_jobs, missing_data, interruptions, ..api.describe_node(&after, node) },
@@ -79,11 +82,13 @@ pub(super) async fn update_all(
     Ok(nodes.iter().filter_map(|node| after.nodes().node(*node)).map(describe).collect())
 }
 
-/// Says by worker what a change interrupts, if it is a drain.
-fn interruptions(api: &Context, workers: &[NodeId], change: &NodeUpdate) -> BTreeMap<NodeId, Vec<String>> {
-    let state = api.group.state();
-    let drained = workers.iter().filter(|_| change.state == Some(nodes::WantedState::Drained));
-    interruption_warnings(&state, &Vec::from_iter(drained.flat_map(|worker| state.flows().tasks().on(*worker))))
+/// Returns what a change interrupts, if it is a drain.
+fn interruptions(api: &Context, workers: &[NodeId], change: &NodeUpdate) -> Interruptions {
+    if change.state == Some(nodes::WantedState::Drained) {
+        Interruptions::of_drain(&api.group.state(), workers)
+    } else {
+        Interruptions::default()
+    }
 }
 
 /// Adds the tasks that a change has ended by its labels, and how to undo it. `before` is the state before the change.
