@@ -311,8 +311,8 @@ impl Flows {
     }
 
     /// Chooses every specification again, in the same order, so that each may start on data from before now.
-    pub(crate) fn choose_specs_again(&mut self, ctx: ApplyContext, is_included: fn(&Instance) -> bool) {
-        for mut instance in self.resumable_instances().filter(|it| is_included(it)).cloned().collect::<Vec<_>>() {
+    pub(crate) fn choose_specs_again(&mut self, ctx: ApplyContext) {
+        for mut instance in self.resumable_instances().cloned().collect::<Vec<_>>() {
             let mut specs: Vec<_> = instance.specs.values_mut().collect();
             specs.sort_by_key(|spec| spec.chosen_revision);
             for spec in specs {

@@ -2,7 +2,6 @@
 
 use crate::auth::credentials::{Credential, Holder};
 use crate::event::{CLUSTER_ACTOR, NewEvent};
-use crate::flows::options::WhenLost;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::outcome::ApplyContext;
@@ -86,10 +85,6 @@ impl State {
         self.advance_counters(epoch);
         self.flows.nodes_mut().start_lost_history(snapshot_revision);
         let ctx = ApplyContext { index, now_ms: epoch.saturating_mul(1000), reply_budget: 0 };
-        if !self.flows.nodes().has_legacy_rollouts() {
-            // Leased tasks start anew, and the snapshot's version is the only one that the cluster can give them.
-            self.flows.choose_specs_again(ctx, |instance| instance.when_lost == WhenLost::Replace);
-        }
         self.flows.end_rollouts_after_restore(ctx);
         self.update_queue(ctx).end_after_restore();
         self.track_restored_access(ctx);

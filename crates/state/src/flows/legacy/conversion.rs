@@ -36,7 +36,7 @@ impl LegacyCommands<'_> {
             }
             self.flows.instances.modify(&instance.name.clone(), |stored| *stored = instance);
         }
-        self.flows.choose_specs_again(ctx, |_| true);
+        self.flows.choose_specs_again(ctx);
     }
 }
 
