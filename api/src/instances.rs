@@ -35,8 +35,8 @@ routes! {
     PAUSE: POST "/v1/instances/{instance}/pause", Operate, ((), Json<Empty>) -> Json<Instance>;
     /// Resumes an instance.
     RESUME: POST "/v1/instances/{instance}/resume", Operate, ((), Json<Empty>) -> Json<Instance>;
-    /// Starts the tasks that are suspended after a restore.
-    RELEASE: POST "/v1/instances/{instance}/release", Operate, ((), Json<Empty>) -> Json<Instance>;
+    /// Starts the tasks that are suspended after a restore, or else those that wait for their data.
+    RELEASE: POST "/v1/instances/{instance}/release", Operate, (ReleaseQuery, Json<Empty>) -> Json<Instance>;
     /// Triggers an immediate run of a scheduled instance.
     RUN: POST "/v1/instances/{instance}/run", Operate, ((), Json<RunFlow>) -> Json<Instance>;
     /// Stops an instance.
@@ -60,6 +60,13 @@ requests! {
         pub node: Option<String>,
     }
 
+    /// Selects the waiting tasks to start.
+    pub struct ReleaseQuery {
+        /// Only the task that waits for its data on this worker, by name or id.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub node: Option<String>,
+    }
+
     /// Options for starting a flow.
     pub struct StartFlow {
         /// The instance's name; by default `APP-FLOW`, or `APP` for the flow `main`.
@@ -78,8 +85,7 @@ requests! {
         /// Selects the workers that the instance may run on.
         #[serde(rename = "where")]
         pub selector: Option<String>,
-        /// What happens to a task whose worker is lost; by default `wait` for an instance on all workers or with
-        /// `per`, and otherwise `replace`.
+        /// What happens to a task whose worker is lost; by default `auto`.
         pub when_lost: Option<WhenLost>,
         /// The duration of the tasks' leases in milliseconds, from 5,000 to 30,000 (the default). Valid only with
         /// `replace`.
@@ -206,6 +212,12 @@ responses! {
         pub args: BTreeMap<String, Value>,
         /// What happens to a task whose worker is lost.
         pub when_lost: WhenLost,
+        /// Whether `replace` also applies to a task that has data. Omitted below feature level 14.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub failover: Option<Failover>,
+        /// The names of the first ten workers to whose data tasks are pinned.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub pinned_to: Vec<String>,
         /// The duration of the tasks' leases in milliseconds, if they have leases. Releases before 0.3.0 omit this.
         pub lease_ms: Option<u64>,
         /// The retention policy for unused data. Release 0.1.0 omits this.
@@ -406,6 +418,19 @@ enums! {
         Replace,
         /// The task stays assigned to the lost worker and may keep running there.
         Wait,
+        /// Only in requests: `wait` for an instance on all workers, with `per` or of a Compose project, and otherwise
+        /// `replace` while the task has no data.
+        Auto,
+    }
+
+    /// Whether a task that has a lease starts on another worker without its data.
+    pub enum Failover {
+        /// It is pinned once it has data, unless that is `scratch` or the task holds partitions.
+        WithoutData,
+        /// It does, because `replace` was stated.
+        Always,
+        /// It does, because the instance is from a release without default pins, and nobody has chosen since.
+        Unchosen,
     }
 
     /// Why tasks or partitions have no worker.

@@ -275,6 +275,8 @@ enums! {
         DataMissing,
         /// A task has started without its data in the last 24 hours.
         DataLost,
+        /// A task has data that a failover would leave behind, and nobody has chosen that.
+        DataUnpinned,
         /// A scheduled run has died with its worker in the last 24 hours.
         RunLost,
         /// A worker has the name of another node, or is configured with it.

@@ -3,6 +3,7 @@
 pub(crate) mod apps;
 pub(crate) mod arguments;
 pub(crate) mod delivery;
+pub(crate) mod failover;
 pub(crate) mod failures;
 pub(crate) mod fleet;
 pub(crate) mod follow;

@@ -56,7 +56,7 @@ fn bad_input_is_named_while_the_old_version_keeps_running() {
     fleet.engine.shell("docker rm -f other");
     // The service ignores SIGTERM, and its grace period is longer than the flow's.
     fleet.stop();
-    let refused = fleet.cli.run(&["flow", "start", "stack", "--on", "one"]);
+    let refused = fleet.cli.run(&["flow", "start", "stack", "--on", "one", "--when-lost", "replace"]);
     assert!(!refused.status.success() && stderr(&refused).contains("cannot fail over"), "{refused:?}");
 }
 
@@ -65,7 +65,8 @@ fn apply_refuses_a_project_that_would_fail_over() {
     let Some(fleet) = Fleet::start() else { return };
     fleet.write("stack", &[("compose.yaml", "services:\n  a: {image: 'box:1', command: sleep 900}\n")]);
     for (lines, is_accepted) in [
-        ("on = 1", false),
+        ("on = 1", true),
+        ("on = 1\nwhen_lost = 'replace'", false),
         ("on = 1\nper = 'site'\nwhen_lost = 'replace'", false),
         ("on = 1\nper = 'site'", true),
         ("on = 1\nwhen_lost = 'wait'", true),

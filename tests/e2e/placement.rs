@@ -42,7 +42,7 @@ fn each_site_gets_a_task_that_fits_and_pending_sites_are_explained() {
 fn check_unpinned_relabelling(cluster: &mut Cluster) {
     let cli = cluster.cli(0);
     let script = "#!/bin/sh\ncd \"$LONGSHORE_DATA\"\ntouch $SITE\necho $SITE has $(ls).\nexec sleep 600\n";
-    let variables = "env.SITE = '{{ labels.site }}'\nenv.RACK = '{{ labels.rack | default(0) }}'\n";
+    let variables = "data = 'scratch'\nenv.SITE = '{{ labels.site }}'\nenv.RACK = '{{ labels.rack | default(0) }}'\n";
     cli.text(&["app", "deploy", &write_app(cluster, "cache", script, variables)]);
     cli.text(&["flow", "start", "cache", "--on=1", "--per=site", "--window=0 2 * * *", "--window-length=1h"]);
     wait_text(&cli, "task logs cache", "a has a.");

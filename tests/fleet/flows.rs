@@ -8,6 +8,7 @@ mod leases;
 mod lists;
 mod log_growth;
 mod partitions;
+mod pins;
 mod reports;
 mod schedules;
 mod shop;

@@ -37,8 +37,9 @@ Examples:
     Resume(StateChange),
     /// Run a scheduled instance now, outside its schedule
     Run(Run),
-    /// After a restore, start the tasks that no worker has reported. First make sure that they are not running anywhere
-    Release(StateChange),
+    /// Start the tasks that wait for a worker: for its data, or for its report after a restore. After a restore, first
+    /// make sure that they are not running anywhere
+    Release(Release),
     /// Upgrade an instance to another version of its app, in waves. The rollout continues in the cluster after Ctrl-C
     #[command(after_help = STORED_OPTIONS_HELP)]
     Upgrade(Upgrade),
@@ -97,9 +98,10 @@ pub struct Start {
     /// it is parsed as JSON (5, true, "5"), falling back to a string
     #[arg(long = "arg", value_name = "KEY=VALUE", value_parser = super::parse_key_value)]
     pub args: Vec<(String, String)>,
-    /// What to do when a worker is lost: `replace` stops its task and restarts it elsewhere, `wait` leaves it running
-    /// [default: replace; wait for `--on all`, `--per` and pinned data]
-    #[arg(long, value_parser = ["replace", "wait"], value_name = "WHAT", help_heading = PLACEMENT)]
+    /// What to do when a worker is lost: `replace` stops its task and restarts it elsewhere without its data, and
+    /// `wait` leaves it running. `auto` replaces only a task without data, and means `wait` for `--on all`, `--per`
+    /// and Compose [default: auto]
+    #[arg(long, value_parser = ["auto", "replace", "wait"], value_name = "WHAT", help_heading = PLACEMENT)]
     pub when_lost: Option<String>,
     /// How long an exclusive task keeps running without contact to the control nodes, from 5s to 30s. A shorter lease
     /// means faster failover from a lost worker [default: 30s]
@@ -133,6 +135,19 @@ pub fn parse_lease(text: &str) -> Result<LeaseLength, String> {
     // Text that is not a duration gets the same error as a duration that is out of range.
     let millis = longshore_input::parse_duration(text).map_or(0, |length| length.as_millis());
     LeaseLength::try_from(u64::try_from(millis).unwrap_or(u64::MAX)).map_err(|error| error + "; for example, use 6s")
+}
+
+/// The command-line arguments of `longshore flow release`.
+#[derive(Debug, Args)]
+pub struct Release {
+    #[command(flatten)]
+    pub change: StateChange,
+    /// Start only the task that waits for its data on this worker (name or id)
+    #[arg(long)]
+    pub node: Option<String>,
+    /// Start the tasks without their data, which stays on its worker
+    #[arg(long)]
+    pub empty: bool,
 }
 
 /// The command-line arguments of `longshore flow run`.
@@ -174,8 +189,9 @@ pub struct Update {
     #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR", group = "change")]
     #[arg(help_heading = PLACEMENT)]
     pub selector: Option<String>,
-    /// What to do when a worker is lost: `replace` stops its task and restarts it elsewhere, `wait` leaves it running
-    #[arg(long, value_parser = ["replace", "wait"], value_name = "WHAT", group = "change", help_heading = PLACEMENT)]
+    /// What to do when a worker is lost: `replace` stops its task and restarts it elsewhere without its data, `wait`
+    /// leaves it running, and `auto` is the default of `flow start`
+    #[arg(long, value_parser = ["auto", "replace", "wait"], value_name = "WHAT", group = "change", help_heading = PLACEMENT)]
     pub when_lost: Option<String>,
     /// Also change the app version in the same rollout
     #[arg(long, value_name = "N", group = "change")]
@@ -187,6 +203,9 @@ pub struct Update {
     /// ends, and its tasks catch up
     #[arg(long, group = "change", help_heading = ROLLOUTS)]
     pub store_options: bool,
+    /// Let tasks start without their data, if the new placement excludes the workers that have it
+    #[arg(long)]
+    pub empty: bool,
     /// Show the new specification and which tasks would restart, end and start, without changing anything
     #[arg(long)]
     pub dry_run: bool,
@@ -214,6 +233,9 @@ pub struct Upgrade {
 pub struct Rollback {
     #[command(flatten)]
     pub instance: InstanceArg,
+    /// Let tasks start without their data, if the new placement excludes the workers that have it
+    #[arg(long)]
+    pub empty: bool,
     /// Show which settings, secrets and tasks would change, without changing anything
     #[arg(long)]
     pub dry_run: bool,

@@ -24,6 +24,7 @@ use crate::args::apply::Apply;
 use crate::args::rollout::RolloutOptions;
 use crate::common::Remote;
 use crate::common::delivery;
+use crate::common::failover;
 use crate::common::failures::Failures;
 use crate::common::follow::follow;
 use crate::common::follow::follow_catch_up;
@@ -246,7 +247,7 @@ async fn wait_for_instances(
     let mut since_change = Instant::now();
     let mut failures = Failures::default();
     for Watched { mut instance, rollout, is_start, legacy_timer } in watched {
-        let mut result = Ok(());
+        let (mut result, is_changed) = (Ok(()), is_start || rollout.is_some());
         if !waves.detach {
             // The canaries of a held rollout have yet to start again, and are awaited with the other tasks.
             let is_held_start = |(rollout, _): &(Rollout, u64)| is_start && rollout.state == RolloutState::Held;
@@ -271,6 +272,13 @@ async fn wait_for_instances(
         }
         if result.is_err() {
             wait::until_adoptions_are_checked(client, &mut instance).await;
+        }
+        if is_changed && failover::concerns_data(&instance) {
+            output::message(&format!(
+                "{}: when_lost: {}",
+                output::sanitize(&instance.instance),
+                failover::describe(&instance)
+            ));
         }
         warnings::print_after_change(&instance);
         failures.record(&instance.instance, result)?;

@@ -5,7 +5,7 @@ mod schedule;
 mod show;
 mod specifications;
 
-use crate::args::flow::{Flow, InstanceArg as InstanceName, Start, StateChange};
+use crate::args::flow::{Flow, InstanceArg as InstanceName, Release, Start, StateChange};
 use crate::common::Remote;
 use crate::common::arguments;
 use crate::common::delivery;
@@ -23,8 +23,8 @@ use crate::output::display_text;
 use crate::output::warn;
 use crate::output::{self, Table, cell};
 use futures_util::future::LocalBoxFuture;
-use longshore_api::instances::{self, Instance, InstanceQuery, Placement, StartFlow, WhenLost};
-use longshore_api::{Client, Empty, Json, Route};
+use longshore_api::instances::{self, Instance, InstanceQuery, Placement, ReleaseQuery, StartFlow, WhenLost};
+use longshore_api::{Client, Consent, Empty, Json, Route};
 use longshore_wire::lease::LeaseLength;
 
 use crate::common::warnings::{self, missing_topics, warnings};
@@ -86,12 +86,12 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
         Flow::Run(args) => schedule::run(remote, args).await,
         Flow::Stop(args) => stop(remote, args).await,
         Flow::Pause(args) => change_state(remote, args, instances::PAUSE, ["pausing", "paused"]).await,
-        Flow::Release(args) => change_state(remote, args, instances::RELEASE, ["starting", "started"]).await,
+        Flow::Release(args) => release(remote, args).await,
         Flow::Resume(args) => change_state(remote, args, instances::RESUME, ["resuming", "resumed"]).await,
         Flow::Upgrade(args) => rollout::upgrade(remote, &args).await,
-        Flow::Update(args) => rollout::update(remote, &args).await,
+        Flow::Update(args) => rollout::update(&remote.consenting(Consent::Empty, args.empty), &args).await,
         Flow::Promote(args) => rollout::promote(remote, &args).await,
-        Flow::Rollback(args) => rollout::rollback(remote, &args).await,
+        Flow::Rollback(args) => rollout::rollback(&remote.consenting(Consent::Empty, args.empty), &args).await,
     }
 }
 
@@ -104,7 +104,18 @@ async fn stop(remote: &Remote, args: StateChange) -> anyhow::Result<()> {
     remote.print(&stopped, |stopped| print_action(&stopped.instance, if args.wait { "stopped" } else { "stopping" }))
 }
 
-/// Pauses, resumes or releases an instance through `route`, and with `--wait` waits for its tasks.
+/// Runs `longshore flow release`.
+async fn release(remote: &Remote, Release { change, node, empty }: Release) -> anyhow::Result<()> {
+    let remote = &remote.consenting(Consent::Empty, empty);
+    let call = remote.api.call(instances::RELEASE, [&change.instance.instance]).query(&ReleaseQuery { node });
+    let mut instance = call.body(&Empty {}).await?;
+    if change.wait {
+        instance = wait::until_settled(&remote.api, instance).await?;
+    }
+    remote.print(&instance, |instance| print_action(instance, if change.wait { "started" } else { "starting" }))
+}
+
+/// Pauses or resumes an instance through `route`, and with `--wait` waits for its tasks.
 async fn change_state(
     remote: &Remote,
     args: StateChange,
@@ -196,7 +207,11 @@ pub fn start<'a>(client: &'a Client, args: &'a Start) -> LocalBoxFuture<'a, anyh
     })
 }
 
-/// Parses the policy for a task whose worker is lost. Any text other than `wait` means `replace`.
+/// Converts a value of `--when-lost`, which clap has checked.
 fn parse_when_lost(text: &str) -> WhenLost {
-    if text == "wait" { WhenLost::Wait } else { WhenLost::Replace }
+    match text {
+        "replace" => WhenLost::Replace,
+        "wait" => WhenLost::Wait,
+        _ => WhenLost::Auto,
+    }
 }

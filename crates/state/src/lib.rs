@@ -67,8 +67,8 @@ pub use flows::delivery::LossHistory;
 pub use flows::legacy::WaveResult;
 pub use flows::numbered_specs::Specification;
 pub use flows::options::{
-    Batch, Canary, Distribution, InstanceSpec, MAX_PARTITIONS, PlacementSpec, RolloutDefaults, RolloutOverrides,
-    StartFlags, UpgradeOptions, UpgradeTarget, WhenLost, WindowChange,
+    Batch, Canary, Distribution, Failover, InstanceSpec, MAX_PARTITIONS, PlacementSpec, RolloutDefaults,
+    RolloutOverrides, StartFlags, UpgradeOptions, UpgradeTarget, WhenLost, WindowChange,
 };
 pub use flows::overdue::OverdueRun;
 pub use flows::record::{App, AppVersion, DesiredInstanceState, Instance};

@@ -95,7 +95,7 @@ fn rollback_after_an_automatic_one_has_nothing_to_undo() {
 }
 
 #[test]
-fn defaults_and_drains_do_not_start_a_database_empty_unnoticed() {
+fn defaults_and_drains_do_not_start_a_database_empty() {
     let fleet = Fleet::start(2, "");
     for worker in ["w1", "w2"] {
         fleet.run(&format!("node label {worker} site=ulm"), 0);
@@ -110,9 +110,9 @@ fn defaults_and_drains_do_not_start_a_database_empty_unnoticed() {
 
     let kept = fleet.wait_instance("kept", |flow| flow["tasks"][0]["verdict"] == "healthy");
     fleet.run(&format!("node drain {}", kept["tasks"][0]["node_name"].as_str().unwrap()), 0);
-    assert_mentions(&wait_problem(&fleet, "data_lost"), &["earlier data is on"]);
+    assert_mentions(&wait_problem(&fleet, "instance_down"), &["its data is pinned to", "--empty"]);
     fleet.run("flow stop kept --wait", 0);
-    assert_mentions(&fleet.run("flow start kept", 0), &["warning: the placement of 'kept' changes"]);
+    assert_mentions(&fleet.run("flow start kept", 4), &["would start empty", "--on 1 --per site"]);
 }
 
 #[test]

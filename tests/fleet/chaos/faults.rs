@@ -312,7 +312,8 @@ impl ChaosCluster {
     fn ensure_running(&self, app: &str, on: &str) -> Result<String, String> {
         if !self.cli.try_json(&["flow", "show", app]).is_ok_and(|flow| flow["wanted"] == "running") {
             self.cli.try_json(&["app", "deploy", &self.path(app)])?;
-            self.cli.try_json(&["flow", "start", app, "--name", app, "--on", on])?;
+            let when_lost = if app == "moving" { "replace" } else { "auto" };
+            self.cli.try_json(&["flow", "start", app, "--name", app, "--on", on, "--when-lost", when_lost])?;
         }
         let description = self.cli.text(&["flow", "show", app]);
         // A restore holds the flow until it is released. That is safe here because all workers have reported.

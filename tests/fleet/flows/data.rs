@@ -68,7 +68,7 @@ fn data_is_deleted_only_by_a_command() {
     run(&cli, "node ready worker-2", 0);
     run(&cli, "flow stop db --wait", 0);
     cli.text(&["app", "deploy", &write_app(&cluster, "db", COUNTER_SCRIPT, "")]);
-    run(&cli, "flow start db --on one --where name=worker-2 --wait", 0);
+    run(&cli, "flow start db --on one --where name=worker-2 --when-lost replace --wait", 0);
     assert!(run(&cli, "flow show db", 0).contains("started empty; earlier data is on 'worker-1'"));
     run(&cli, "flow stop db --wait", 0);
     run(&cli, "app remove db --purge", 0);

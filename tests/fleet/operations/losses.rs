@@ -160,7 +160,7 @@ fn move_that_is_rolled_back_before_it_wrote_a_file_leaves_no_newer_data() {
     fs::remove_dir_all(dir.join("db")).unwrap();
     deploy(&cli, dir, ("db", "exit 1"), "");
     let update = ["flow", "update", "db", "--where", "name=new", "--app-version", "2", "--auto-rollback", "--wait"];
-    assert!(!cli.run(&update).status.success());
+    assert!(!cli.run(&[&update[..], &["--empty"]].concat()).status.success());
     assert!(dir.join("new/tasks").read_dir().unwrap().next().is_some(), "the task has moved");
     let task = wait_for("the rollback", || {
         let task = cli.json(&["task", "list"])[0].clone();

@@ -112,7 +112,7 @@ impl DataStore {
             }
         }
         let user = self.users.create_task_data_dir(&workload.task, &workload.app, workload.user.as_deref())?;
-        record.contents = Some(contents::at_start(&record, target.has_files().unwrap_or(true), new_revision));
+        record.contents = Some(contents::at_start(&record, &target, new_revision));
         record.is_spool = false;
         target.write_record(&record)?;
         for redirect in redirects.iter().filter(|redirect| redirect.app == target.app) {
@@ -151,7 +151,9 @@ impl DataStore {
         entries.retain(|entry| entry.app == spec.app && entry.copy_id().is_none() && !entry.is_redirect());
         let Some(entry) = entries.into_iter().max_by_key(DataEntry::last_used) else { return Ok(None) };
         let record = entry.read_record()?;
-        Ok(if record.is_of_other_group(&spec.data.group) { None } else { record.lineage })
+        // A task with a lease and no data could start on any other worker, so nothing ties its version to this one.
+        let is_unrelated = record.is_of_other_group(&spec.data.group) || (spec.exclusive && !entry.has_data()?);
+        Ok(if is_unrelated { None } else { record.lineage })
     }
 
     /// Whether an instance has current data with any file.

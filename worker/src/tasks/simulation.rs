@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Each run has three parts. [`scenario`] mixes operator commands with faults. [`invariants`], [`interruptions`],
-//! [`stops`] and [`alerts`] check every step, and [`convergence`] checks the result once the faults have ended.
+//! [`stops`], [`pins`] and [`alerts`] check every step, and [`convergence`] checks the result once the faults have ended.
 //! Some seeds continue with [`adoptions`] or [`lost_sites`], in a cluster of their own.
 //! [`coverage`] lists all invariants, and [`exclusions`] the situations in which one is not checked.
 //!
@@ -30,6 +30,7 @@ mod interruptions;
 mod invariants;
 mod lost_sites;
 mod operator;
+mod pins;
 mod random;
 mod reboots;
 mod restores;

@@ -70,7 +70,7 @@ impl Apps {
             let args = resolve_args(file, flow, &declared)?;
             let when_lost = resolve_when_lost(file, flow, &declared)?;
             if when_lost == WhenLost::Replace && declared.runtime.as_deref() == Some(app::COMPOSE_RUNTIME) {
-                let message = "a Compose project cannot fail over to another worker; set when_lost = \"wait\"";
+                let message = "a Compose project cannot fail over to another worker; remove when_lost";
                 let span = flow.when_lost.as_ref().map_or(flow.on.span(), toml::Spanned::span);
                 return Err(file.error_at(span.start, message).into());
             }
@@ -214,8 +214,8 @@ fn resolve_args(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<B
     }
 }
 
-/// Returns the instance's `when_lost` policy. The default is `wait` with `per` or if its tasks cannot move, and
-/// `replace` otherwise.
+/// Returns the instance's `when_lost` policy. The default is `wait` with `per`, for Compose or if its tasks cannot
+/// move, and `replace` otherwise.
 fn resolve_when_lost(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<WhenLost, CliError> {
     let on = flow.on.get_ref();
     let is_pinned = declared.data == DataPolicy::Pinned;
@@ -231,7 +231,10 @@ fn resolve_when_lost(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Res
             raw_value.span().start,
             "when_lost must be \"wait\": tasks on all workers, or with data = \"pinned\", cannot move",
         )),
-        Some(raw_value) => Ok(*raw_value.get_ref()),
-        None => Ok(if cannot_move || flow.per.is_some() { WhenLost::Wait } else { WhenLost::Replace }),
+        Some(raw_value) if *raw_value.get_ref() != WhenLost::Auto => Ok(*raw_value.get_ref()),
+        _ if cannot_move || flow.per.is_some() || declared.runtime.as_deref() == Some(app::COMPOSE_RUNTIME) => {
+            Ok(WhenLost::Wait)
+        }
+        _ => Ok(WhenLost::Replace),
     }
 }

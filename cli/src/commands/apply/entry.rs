@@ -2,12 +2,14 @@
 
 use super::apps::{Apps, Archive, ResolvedFlow};
 use super::file::{ApplyFile, Flow};
-use crate::common::task;
+use crate::common::{failover, task};
 use crate::error::{CliError, Exit};
 use crate::output;
 use longshore_api::Client;
 use longshore_api::apps::DataPolicy;
-use longshore_api::instances::{self, Instance, Placement, Specification, StartRollout, UpdateInstance};
+use longshore_api::instances::{
+    self, Failover, Instance, Placement, Specification, StartRollout, UpdateInstance, WhenLost,
+};
 use longshore_state::{PlacementSpec, Selector};
 use longshore_wire::lease::LeaseLength;
 
@@ -55,6 +57,35 @@ impl FlowEntry<'_> {
     /// The `per` of an update request: unset if it is unchanged, and empty to remove it.
     pub(super) fn per_change(&self, base: &Specification) -> Option<String> {
         (self.flow.per != base.per).then(|| self.flow.per.clone().unwrap_or_default())
+    }
+
+    /// The entry's `when_lost`, which is `auto` if only the default makes it `replace`.
+    pub(super) fn when_lost(&self) -> WhenLost {
+        let is_stated = self.flow.when_lost.as_ref().is_some_and(|given| *given.get_ref() == WhenLost::Replace);
+        if self.resolved.when_lost == WhenLost::Replace && !is_stated {
+            WhenLost::Auto
+        } else {
+            self.resolved.when_lost
+        }
+    }
+
+    /// The `when_lost` of an update request. A cluster below feature level 14 has no `auto`.
+    pub(super) fn when_lost_for(&self, instance: &Instance) -> WhenLost {
+        if instance.failover.is_some() { self.when_lost() } else { self.resolved.when_lost }
+    }
+
+    /// The old and the new `when_lost`, for the plan. They differ if the entry is the first to choose a failover.
+    pub(super) fn when_lost_change(&self, instance: &Instance, base: &Specification) -> (String, String) {
+        let new = self.when_lost_for(instance).to_string();
+        let old = match instance.failover {
+            _ if base.when_lost != WhenLost::Replace => base.when_lost.to_string(),
+            Some(Failover::WithoutData) => WhenLost::Auto.to_string(),
+            Some(Failover::Unchosen) if self.resolved.when_lost == WhenLost::Replace => {
+                if failover::concerns_data(instance) { Failover::Unchosen.to_string() } else { new.clone() }
+            }
+            _ => base.when_lost.to_string(),
+        };
+        (old, new)
     }
 
     pub(super) fn window(&self) -> Option<&instances::Window> {
@@ -118,7 +149,7 @@ impl FlowEntry<'_> {
             on: Some(Placement::Text(count.clone())),
             per: self.per_change(base),
             selector: Some(selector.get_ref().clone()),
-            when_lost: Some(self.resolved.when_lost),
+            when_lost: Some(self.when_lost_for(instance)),
             // The window and the canary are checked later, together with the rest of the update.
             no_window: instance.window.is_some(),
             rollout: StartRollout { canary: has_canary.then(String::new), ..StartRollout::default() },

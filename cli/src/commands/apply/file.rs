@@ -223,9 +223,10 @@ impl ApplyFile {
             _ => Ok(self.path.with_file_name("").join(app)),
         })?;
         let when_lost = |text: String| match text.as_str() {
+            "auto" => Ok(WhenLost::Auto),
             "replace" => Ok(WhenLost::Replace),
             "wait" => Ok(WhenLost::Wait),
-            _ => Err("expected \"replace\" or \"wait\"".to_owned()),
+            _ => Err("expected \"auto\", \"replace\" or \"wait\"".to_owned()),
         };
         let on = match raw.on {
             Some(value) => self.parse_value(value, parse_placement)?,

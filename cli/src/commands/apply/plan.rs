@@ -27,6 +27,7 @@ use crate::error::{CliError, Exit};
 use longshore_api::Client;
 use longshore_api::instances::{
     self, Instance, InstancePlan, InstanceState, Placement, RolloutState, StartFlow, UnsettledReason, UpdateInstance,
+    WhenLost,
 };
 use longshore_api::secrets;
 use longshore_api::tasks::ChangePhase;
@@ -274,7 +275,7 @@ impl Plan {
             on: Some(Placement::Text(on)),
             per: flow.per.clone(),
             selector: Some(selector.clone()),
-            when_lost: Some(resolved.when_lost),
+            when_lost: Some(entry.when_lost()).filter(|it| *it != WhenLost::Auto),
             owner: file.name.clone(),
             lease_ms,
             rollout: flow.rollout.clone(),
@@ -311,12 +312,13 @@ impl Plan {
         let versions = &entry.archive().versions;
         let version = [base.version, instance.version].into_iter().find(|version| versions.contains(version));
         let target = version.or(versions.last().copied()).map_or(json!("new"), Value::from);
+        let (old_when_lost, when_lost) = entry.when_lost_change(instance, base);
         let mut fields = changed_fields([
             field_change("version", base.version, target),
             field_change("on", &base.on, &on),
             field_change("per", &base.per, &flow.per),
             field_change("where", &base.selector, &selector),
-            field_change("when_lost", base.when_lost, resolved.when_lost),
+            field_change("when_lost", old_when_lost, when_lost),
             field_change("owner", &instance.owner, &file.name),
         ]);
         fields.extend(changed_fields(compare_args(&base.args, &resolved.args)));
@@ -336,7 +338,7 @@ impl Plan {
             on: Some(Placement::Text(on)),
             per: entry.per_change(base),
             selector: Some(selector),
-            when_lost: Some(resolved.when_lost),
+            when_lost: Some(entry.when_lost_for(instance)),
             owner: file.name.clone(),
             expected_revision: Some(instance.revision),
             rollout: options::to_request(&args.waves),

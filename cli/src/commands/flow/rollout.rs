@@ -6,6 +6,7 @@ use crate::args::flow::{Promote, Rollback, Update, Upgrade};
 use crate::args::rollout::RolloutOptions;
 use crate::common::Remote;
 use crate::common::arguments;
+use crate::common::failover;
 use crate::common::options;
 use crate::common::plan;
 use crate::common::progress;
@@ -19,7 +20,9 @@ use crate::error::CliError;
 use crate::output::display_text;
 use crate::output::warn;
 use crate::output::{self, format_names};
-use longshore_api::instances::{self, Instance, Placement, PromoteRollout, Rollout, StartRollout, UpdateInstance};
+use longshore_api::instances::{
+    self, Failover, Instance, Placement, PromoteRollout, Rollout, StartRollout, UpdateInstance, WhenLost,
+};
 use std::time::Instant;
 
 /// Runs `longshore flow upgrade`.
@@ -96,7 +99,18 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
 fn compare_settings(before: &Instance, after: &Instance) -> Vec<String> {
     let window = |instance: &Instance| instance.window.as_ref().map(options::describe_window);
     let stored = |instance: &Instance| instance.rollout_options.as_ref().map(options::describe_stored);
+    // Any other change of `when_lost` is a rollout.
+    let choice = |instance: &Instance| match instance.failover {
+        _ if (before.when_lost, after.base_specification().map(|it| it.when_lost))
+            != (WhenLost::Replace, Some(WhenLost::Replace)) =>
+        {
+            None
+        }
+        Some(Failover::Unchosen) => Some(Failover::Unchosen.to_string()),
+        _ => Some(failover::stated(instance).to_string()),
+    };
     let settings = [
+        ("when_lost", choice(before), choice(after)),
         ("window", window(before), window(after)),
         ("stored options", stored(before), stored(after)),
         ("freeze", before.freeze.clone(), after.freeze.clone()),

@@ -5,6 +5,7 @@ use super::schedule;
 use super::specifications;
 use crate::common::Remote;
 use crate::common::delivery;
+use crate::common::failover;
 use crate::common::instance::describe_pending_groups;
 use crate::common::instance::format_on;
 use crate::common::options;
@@ -101,7 +102,7 @@ pub(super) fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
         ("flow", display_text(&instance.flow)),
         ("on", display_text(&format_on(&instance.on, instance.per.as_deref()))),
         ("where", display_text(&instance.selector)),
-        ("when_lost", display_text(&instance.when_lost)),
+        ("when_lost", failover::describe(instance)),
         ("data", display_text(&instance.data)),
         ("args", display_text(&instance.args)),
         ("wanted", display_text(&instance.wanted)),

@@ -2,6 +2,7 @@
 
 mod archive;
 mod defaults;
+mod release;
 mod rollouts;
 
 use crate::api::middleware::site::Site;
@@ -34,7 +35,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(instances::SHOW, show)
         .add(instances::PAUSE, pause)
         .add(instances::RESUME, resume)
-        .add(instances::RELEASE, release)
+        .add(instances::RELEASE, release::release)
         .add(instances::RUN, run)
         .add(instances::STOP, stop)
         .add(instances::UPGRADE, rollouts::upgrade)
@@ -74,7 +75,7 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         version,
         flow,
         args: args.into_iter().map(parse_argument).collect::<Result<_, _>>()?,
-        when_lost: when_lost.map(self::parse_when_lost).transpose()?,
+        when_lost: parse_when_lost(when_lost)?,
         managed_by: owner,
         per,
         lease: lease_ms.map(parse_lease).transpose()?,
@@ -130,11 +131,12 @@ fn parse_argument((name, json): (String, Box<RawValue>)) -> Result<(String, Valu
 }
 
 /// Converts the policy for tasks on a lost worker from the API's type. Fails for an unknown value.
-fn parse_when_lost(policy: instances::WhenLost) -> Result<WhenLost, Problem> {
+fn parse_when_lost(policy: Option<instances::WhenLost>) -> Result<Option<WhenLost>, Problem> {
     match policy {
-        instances::WhenLost::Replace => Ok(WhenLost::Replace),
-        instances::WhenLost::Wait => Ok(WhenLost::Wait),
-        instances::WhenLost::Other => Err(Problem::invalid("when_lost: expected `replace` or `wait`")),
+        None | Some(instances::WhenLost::Auto) => Ok(None),
+        Some(instances::WhenLost::Replace) => Ok(Some(WhenLost::Replace)),
+        Some(instances::WhenLost::Wait) => Ok(Some(WhenLost::Wait)),
+        Some(instances::WhenLost::Other) => Err(Problem::invalid("when_lost: expected `auto`, `replace` or `wait`")),
     }
 }
 
@@ -242,11 +244,6 @@ async fn stop(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Resu
         expiry_warning(started_tasks.filter_map(|task| state.nodes().node(task.node)))
     };
     Ok(InstanceStopped { instance: set_desired_state(&api, &name, DesiredInstanceState::Stopped).await?, data_warning })
-}
-
-/// Starts the tasks of an instance that are suspended because their workers have not reported them since a restore.
-async fn release(api: Api, Input { path: [name], .. }: Input<1, (), Empty>) -> Result<Instance, Problem> {
-    commit_and_describe(&api, &name, Command::ReleaseInstance(name.clone())).await
 }
 
 /// Triggers an immediate run of a scheduled instance, optionally on one worker only.

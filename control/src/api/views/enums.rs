@@ -11,6 +11,7 @@ longshore_http::mirror_enums! {
     pub(crate) fn version_warning(state::VersionWarning) -> apps::VersionWarning { UpgradeFailed, RolledBack }
     pub(crate) fn instance_state(state::DesiredInstanceState) -> instances::InstanceState { Running, Paused, Stopped }
     pub(crate) fn when_lost(state::WhenLost) -> instances::WhenLost { Replace, Wait }
+    pub(crate) fn failover(state::Failover) -> instances::Failover { WithoutData, Always, Unchosen }
     pub(crate) fn pending_reason(state::placement::UnplacedCause) -> instances::PendingReason {
         Placing, NoWorker, WorkerTooOld, PreviousTask, PinnedData, Restored, InsufficientResources, MissingLabel,
         NotConnected

@@ -14,6 +14,7 @@ use longshore_api::instances as api;
 use longshore_problems::Inputs;
 use longshore_state::placement::UnplacedGroup;
 use longshore_state::{Instance, Node, SkipReason, State, WhenLost};
+use longshore_wire::level::SAFE_DEFAULTS;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -57,6 +58,8 @@ pub(crate) fn brief(state: &State, instance: &Instance) -> api::Instance {
         selector: instance.selector.clone(),
         args: state.flows().apps().args_of(instance),
         when_lost: enums::when_lost(instance.when_lost),
+        failover: (state.level() >= SAFE_DEFAULTS).then(|| enums::failover(instance.failover)),
+        pinned_to: pinned_workers(state, instance),
         lease_ms: (instance.when_lost == WhenLost::Replace).then_some(instance.lease.term_ms()),
         data: Some(enums::data_policy(state.flows().apps().data_policy(instance))),
         previous_version: instance.previous,
@@ -103,6 +106,13 @@ pub(crate) fn brief(state: &State, instance: &Instance) -> api::Instance {
     }
 }
 
+fn pinned_workers(state: &State, instance: &Instance) -> Vec<String> {
+    let data = state.flows().data();
+    let pinned = state.flows().tasks().of_instance(&instance.name).filter(|task| data.is_pinned(task));
+    let workers = pinned.map(|task| task.node).chain(data.awaited_workers(instance));
+    crate::api::views::changes::sorted_names(state, workers.take(MAX_LISTED_WORKERS))
+}
+
 /// Redacts an instance for a token that is limited to some nodes (a site): omits the arguments and the fields that
 /// cover workers of other sites. The fields are an allowlist, so a new field is omitted until it is added here.
 pub(crate) fn redact_for_site(site: &Site, cluster: &State, full: api::Instance) -> api::Instance {
@@ -123,6 +133,7 @@ pub(crate) fn redact_for_site(site: &Site, cluster: &State, full: api::Instance)
         reserve: full.reserve,
         selector: full.selector,
         when_lost: full.when_lost,
+        failover: full.failover,
         data: full.data,
         previous_version: full.previous_version,
         revision: full.revision,

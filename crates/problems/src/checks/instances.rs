@@ -30,6 +30,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
             found.extend(check_rollout(state, instance, rollout, &format!("the {action} version {}", rollout.to)));
         }
         found.extend(check_stall(inputs, instance));
+        found.extend(check_pins(state, instance));
         if let Some(secrets) = instance.secret_rollout.as_ref().filter(|it| !is_repaired(state, instance, &it.rollout))
         {
             found.extend(check_rollout(state, instance, &secrets.rollout, &describe_secret_rollout(secrets)));
@@ -152,6 +153,22 @@ fn check_unplaced(inputs: &Inputs, instance: &Instance, advice: &str) -> Vec<Fin
         describe(value, workers, group.count, group.cause, &format!("{label}={}: {}", group.value, group.reason))
     });
     groups.collect()
+}
+
+/// Finds data that an instance of an earlier release would leave behind.
+fn check_pins(state: &State, instance: &Instance) -> Option<Finding> {
+    let (data, name) = (state.flows().data(), &instance.name);
+    if !data.awaits_choice(instance) {
+        return None;
+    }
+    let with_data = state.flows().tasks().of_instance(name).filter(|task| task.should_run() && data.has_data(task));
+    let workers = Vec::from_iter(with_data.map(|task| task.node));
+    let detail = format!("its data is on '{}'", state.nodes().node_name(*workers.first()?));
+    let advice = format!(
+        "Pin it with `longshore flow update {name} --when-lost auto`, or allow that with `--when-lost replace`; neither restarts a task"
+    );
+    let message = format!("{name} would start empty on another worker after a failover");
+    Some(Finding::fixed(Kind::DataUnpinned, message, advice).detail(detail).scope(Scope::Placed(workers)))
 }
 
 /// Whether unplaced work only waits for one of these workers to return.

@@ -1,8 +1,10 @@
-//! Tracks app data on workers: where it is stored (`locations`, `known`), and which apps were removed (`removals`).
+//! Tracks app data on workers: where it is stored (`locations`, `known`), which tasks wait for it (`pins`), and
+//! which apps were removed (`removals`).
 
 mod finder;
 mod known;
 mod locations;
+mod pins;
 mod recorder;
 mod removals;
 

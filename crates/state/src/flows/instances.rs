@@ -1,13 +1,13 @@
 //! Starts, pauses, resumes and stops instances, and builds the specifications that workers run.
 
 use crate::flows::Flows;
-use crate::flows::options::{Canary, Distribution, InstanceSpec, RolloutDefaults, WhenLost};
-use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::options::{Canary, Distribution, Failover, InstanceSpec, RolloutDefaults, WhenLost};
+use crate::flows::record::{AppVersion, DesiredInstanceState, Instance};
 use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::app::{Flow, check_name};
+use longshore_wire::app::{COMPOSE_RUNTIME, Flow, check_name};
 use longshore_wire::deployment::Window;
-use longshore_wire::level::{DURABLE_WORKERS, KEPT_TASKS, TASK_CONFIG};
+use longshore_wire::level::{DURABLE_WORKERS, KEPT_TASKS, SAFE_DEFAULTS, TASK_CONFIG};
 use longshore_wire::{Code, Failure, NodeId};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,13 +27,14 @@ impl Flows {
         self.instances.check_name_is_free(name)?;
         check_args(spec, flow)?;
         super::topics::check_declared(spec.topic.as_deref(), flow, app.version)?;
-        let when_lost = resolve_when_lost(spec, flow)?;
+        let when_lost = self.resolve_when_lost(spec, app, flow)?;
         self.leases().check_failover(app.manifest.runtime_of(flow), when_lost)?;
         let lease = super::exclusive::lease_length(spec, when_lost)?;
         check_settings(spec.window.as_ref(), &spec.rollout_defaults, when_lost)?;
         let flags = spec.flags.clone().unwrap_or_default();
         flags.overrides.freeze.as_deref().map(Selector::parse_for_flow).transpose()?;
         let version = app.version;
+        let has_default_pins = self.level() >= SAFE_DEFAULTS;
         let mut instance = Instance {
             name: name.clone(),
             revision: 0,
@@ -46,6 +47,7 @@ impl Flows {
             flow: spec.flow.clone(),
             args: spec.args.clone(),
             when_lost,
+            failover: if has_default_pins { Failover::for_stated(spec.when_lost) } else { Failover::Unchosen },
             lease,
             completed: 0,
             completed_by_group: BTreeMap::new(),
@@ -88,6 +90,25 @@ impl Flows {
         self.update_pins(name);
         self.prune_stopped_instances();
         Ok(Reply::Started { revision: self.instances.find(name)?.revision, version })
+    }
+
+    /// Resolves an instance's `when_lost` from the operator's choice, the data policy, or the default.
+    pub(crate) fn resolve_when_lost(
+        &self,
+        spec: &InstanceSpec,
+        app: &AppVersion,
+        flow: &Flow,
+    ) -> Result<WhenLost, Failure> {
+        let is_project = self.level() >= SAFE_DEFAULTS && app.manifest.runtime_of(flow) == COMPOSE_RUNTIME;
+        match (spec.on, super::data::explicit_when_lost(spec, flow)?) {
+            (Distribution::All, Some(WhenLost::Replace)) => {
+                let message = "`--when-lost replace` cannot be used with `--on all`, whose tasks cannot move; choose another `--on`";
+                Err(Failure::new(Code::Invalid, message))
+            }
+            (Distribution::All, _) => Ok(WhenLost::Wait),
+            (_, None) if spec.per.is_some() || is_project => Ok(WhenLost::Wait),
+            (_, provided) => Ok(provided.unwrap_or(WhenLost::Replace)),
+        }
     }
 
     fn check_syntax(&self, spec: &InstanceSpec) -> Result<(), Failure> {
@@ -156,20 +177,6 @@ impl Flows {
 fn check_names(spec: &InstanceSpec) -> Result<(), String> {
     check_name("instance", &spec.instance)?;
     spec.managed_by.as_ref().map_or(Ok(()), |manager| check_name("owner", manager))
-}
-
-/// Resolves a new instance's `when_lost` from the operator's choice, the data policy, or the default.
-pub(crate) fn resolve_when_lost(spec: &InstanceSpec, flow: &Flow) -> Result<WhenLost, Failure> {
-    match (spec.on, super::data::explicit_when_lost(spec, flow)?) {
-        (Distribution::All, Some(WhenLost::Replace)) => {
-            let message =
-                "`--when-lost replace` cannot be used with `--on all`, whose tasks cannot move; choose another `--on`";
-            Err(Failure::new(Code::Invalid, message))
-        }
-        (Distribution::All, _) => Ok(WhenLost::Wait),
-        (_, None) if spec.per.is_some() => Ok(WhenLost::Wait),
-        (_, provided) => Ok(provided.unwrap_or(WhenLost::Replace)),
-    }
 }
 
 /// Checks an instance's window and stored rollout options.

@@ -31,8 +31,8 @@ pub struct InstanceSpec {
     pub per: Option<String>,
     /// The selector of eligible workers; empty for all workers.
     pub selector: String,
-    /// What happens to a task whose worker is lost; `None` for the default: `wait` under `--on all` or `--per`,
-    /// and `replace` otherwise.
+    /// What happens to a task whose worker is lost; `None` for the default: `wait` under `--on all` or `--per` and
+    /// for Compose, and otherwise `replace` while the task has no data.
     pub when_lost: Option<WhenLost>,
     /// The length of the tasks' leases; `None` for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -77,6 +77,27 @@ pub enum WhenLost {
     Replace,
     /// The task keeps running on its worker, and is not moved.
     Wait,
+}
+
+/// Whether the leased tasks of an instance with a task count start elsewhere without their data. It is no part of a
+/// specification, because it changes no task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Failover {
+    /// Like `Always`, for an instance from below feature level 14, where `replace` may have been only the default.
+    #[default]
+    Unchosen,
+    /// A task that has data is pinned to it.
+    WithoutData,
+    /// The operator has stated `replace`.
+    Always,
+}
+
+impl Failover {
+    /// What follows from the `when_lost` that an operator has stated, or omitted.
+    pub(crate) fn for_stated(when_lost: Option<WhenLost>) -> Self {
+        if when_lost == Some(WhenLost::Replace) { Self::Always } else { Self::WithoutData }
+    }
 }
 
 /// How many workers an instance runs on. The text form is `all`, `one`, a number, or `partitions:N`.

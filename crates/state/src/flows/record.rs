@@ -2,7 +2,7 @@
 
 use crate::flows::delivery::InstanceDelivery;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{Distribution, RolloutDefaults, WhenLost};
+use crate::flows::options::{Distribution, Failover, RolloutDefaults, WhenLost};
 use crate::flows::rollout::{Rollout, VersionWarning};
 use crate::flows::schedules::TickClaims;
 use crate::flows::secrets::SecretRollout;
@@ -108,6 +108,8 @@ pub struct Instance {
     pub args: BTreeMap<String, Value>,
     /// What happens to a task whose worker is lost.
     pub when_lost: WhenLost,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub failover: Failover,
     /// The length of the tasks' leases, if they use leases.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lease: LeaseLength,

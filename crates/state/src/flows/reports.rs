@@ -33,6 +33,7 @@ impl Flows {
         self.record_lost_secrets(worker, reported);
         self.keep_tasks(ctx, worker, reported);
         self.record_lost_tasks(worker, reported, ctx.now_ms);
+        self.pin_late_files(worker, reported);
         let changes = self
             .report_filter()
             .task_changes(worker, reported, gone, ended)

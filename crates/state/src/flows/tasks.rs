@@ -351,7 +351,7 @@ impl Flows {
         }
         self.record_started_spec(instance, node);
         self.retain_values(instance, node);
-        self.data_recorder().record_task_data(instance, node);
+        self.record_task_data(instance, node);
         self.tasks.modify(instance, node, |task| {
             task.stop = Some(StopState::Done);
             task.clear_status();
@@ -383,7 +383,7 @@ impl Flows {
     pub(crate) fn remove_task(&mut self, instance: &str, node: NodeId) {
         self.record_started_spec(instance, node);
         self.retain_values(instance, node);
-        self.data_recorder().record_task_data(instance, node);
+        self.record_task_data(instance, node);
         self.retain_losses(instance, node);
         self.retain_success(instance, node);
         self.tasks.remove(instance, node);

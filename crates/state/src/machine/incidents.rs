@@ -12,7 +12,7 @@ use crate::nodes::diff_key;
 use crate::outcome::ApplyContext;
 use longshore_wire::NodeId;
 use longshore_wire::level::{CATCH_UP_WAVES, INCIDENTS};
-use longshore_wire::task::DesiredNodeState;
+use longshore_wire::task::{DesiredNodeState, TaskStatus};
 use longshore_wire::topic::EVENTS;
 
 /// Kinds of incident, each with the kind of its event.
@@ -80,6 +80,9 @@ impl State {
                 self.track_missing_data(ctx, before, *node);
             }
         }
+        if let Command::ReportTasks { node, tasks, .. } = command {
+            self.track_late_files(ctx, before, *node, tasks);
+        }
         for &(old, new) in changed_tasks {
             // A task that is adopted after a restore has a status from the start.
             if let Some(new) = new
@@ -111,6 +114,18 @@ impl State {
             && self.flows.data().has_left_files_behind(task)
         {
             self.record_task_loss(ctx, before, DATA_LOST, (&task.instance, task.node), note);
+        }
+    }
+
+    /// Records that a task has failed over before the cluster could learn of its first files.
+    fn track_late_files(&mut self, ctx: ApplyContext, before: &Flows, worker: NodeId, reported: &[TaskStatus]) {
+        for left in reported.iter().filter_map(|status| before.data().late_files(worker, status)) {
+            let mut tasks = before.tasks.of_instance(&left.instance);
+            if let Some(successor) = tasks.find(|task| task.data_note.is_some() && task.group == left.group) {
+                let text =
+                    format!("started without the files that were written on '{}' during its outage", left.node_name);
+                self.record_task_loss(ctx, before, DATA_LOST, (&left.instance, successor.node), &text);
+            }
         }
     }
 

@@ -4,6 +4,7 @@ use super::Requirements;
 use super::load::Loads;
 use crate::flows::groups::Group;
 use crate::flows::record::Instance;
+use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::queue::TargetState;
@@ -134,15 +135,16 @@ impl Affinity<'_> {
         (chosen, delayed)
     }
 
-    /// The number of exited tasks that no longer count toward the instance, and whose workers can take a new task as
-    /// soon as the old record is removed.
+    /// The number of exited tasks that no longer count toward the instance, and whose workers are pinned, or can take
+    /// a new task, as soon as the old record is removed.
     fn exited_task_count(&self, group: &Group) -> usize {
         let Self { state, instance, requirements, .. } = *self;
-        let is_pinned = self.data_policy == DataPolicy::Pinned;
         let tasks = group.tasks.iter().filter(|task| task.app == instance.app);
         let exited = tasks.filter(|task| task.exclusive && !task.assigned && task.state().is_final());
-        let nodes = exited.filter_map(|task| state.nodes().node(task.node));
-        nodes.filter(|node| is_pinned || (node.accepts_tasks() && requirements.are_met_by(state, node))).count()
+        let can_return = |node: &Node| node.accepts_tasks() && requirements.are_met_by(state, node);
+        let is_awaited =
+            |task: &Task| state.flows.data().is_pinned(task) || state.nodes().node(task.node).is_some_and(can_return);
+        exited.filter(|task| is_awaited(task)).count()
     }
 
     /// Whether a worker is eligible for a task of the instance, and has none yet.

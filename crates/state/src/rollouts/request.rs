@@ -7,7 +7,9 @@ use crate::command::Command;
 use crate::flows::Flows;
 use crate::flows::instances::check_settings;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{Canary, RolloutOverrides, UpgradeOptions, UpgradeTarget, WindowChange};
+use crate::flows::options::{
+    Canary, Failover, RolloutOverrides, UpgradeOptions, UpgradeTarget, WhenLost, WindowChange,
+};
 use crate::flows::record::Instance;
 use crate::flows::rollout::{
     Baseline, Purpose, Rollout, RolloutPlan, RolloutSubject, Step, TaskStep, TurnResult, Update, VersionWarning,
@@ -16,10 +18,10 @@ use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::selector::Selector;
 use longshore_wire::deployment::Phase;
-use longshore_wire::level::GATE;
+use longshore_wire::level::{GATE, SAFE_DEFAULTS};
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::{Lifetime, Verdict};
-use longshore_wire::{Code, Failure};
+use longshore_wire::{Code, Failure, NodeId};
 use std::collections::BTreeMap;
 
 /// An upgrade or an update.
@@ -60,6 +62,9 @@ pub(super) fn update(builder: &mut PlanBuilder, update: &Update) -> Result<(), F
     if update.expected.is_some_and(|expected| expected != instance.spec_revision()) {
         return Err(conflict(format!("the instance '{}' was modified concurrently; try again", instance.name)));
     }
+    if update.resets_when_lost {
+        check_default_pins(&builder.state, "`--when-lost auto`")?;
+    }
     let desired = builder.state.flows.updated_spec(&instance, update)?;
     let defaults = update.rollout_defaults.as_ref().unwrap_or(&instance.rollout_defaults);
     let window = match &update.window {
@@ -70,6 +75,13 @@ pub(super) fn update(builder: &mut PlanBuilder, update: &Update) -> Result<(), F
     check_settings(window, defaults, desired.when_lost)?;
     let managed_by = update.managed_by.as_ref().or(instance.managed_by.as_ref());
     builder.push(Step::Configure(managed_by.cloned(), defaults.clone(), window.cloned()))?;
+    // An instance that gets its first leases without a stated `replace` keeps its pins.
+    let is_chosen =
+        update.chooses_when_lost() || (instance.when_lost, desired.when_lost) == (WhenLost::Wait, WhenLost::Replace);
+    let failover = Failover::for_stated(update.when_lost);
+    if is_chosen && failover != instance.failover && builder.state.level() >= SAFE_DEFAULTS {
+        builder.push(Step::SetFailover(failover))?;
+    }
     let Update { options, overrides, .. } = update;
     // A canary that the command stores is no reason to refuse its change of placement.
     let only_stores_canary = update.rollout_defaults.as_ref().is_some_and(|stored| stored.canary == overrides.canary)
@@ -116,6 +128,26 @@ pub(super) fn promote(builder: &mut PlanBuilder, force: bool) -> Result<(), Fail
         force && result == Some(TurnResult::Passed) && state.flows.verdicts().of(task).fault().is_some()
     })?;
     builder.push(Step::Promote)
+}
+
+impl State {
+    /// The command that lets an instance start without its data on these workers. It is stale once the instance changes.
+    ///
+    /// # Errors
+    /// If the instance is stopped, or the cluster's feature level is too low.
+    pub fn release_pins_command(&self, name: &str, workers: Vec<NodeId>) -> Result<Command, Failure> {
+        check_default_pins(self, "releasing a pin")?;
+        let plan = PlanBuilder::plan(self, name, |builder| builder.push(Step::ReleasePins(workers)))?;
+        Ok(Command::Planned { request: Some(Box::new(Command::ReleaseInstance(name.to_owned()))), plans: vec![plan] })
+    }
+}
+
+fn check_default_pins(state: &State, subject: &str) -> Result<(), Failure> {
+    if state.level() >= SAFE_DEFAULTS {
+        return Ok(());
+    }
+    let message = format!("{subject} needs feature level {SAFE_DEFAULTS}; see `longshore cluster level`");
+    Err(Failure::new(Code::Unsupported, message))
 }
 
 /// Plans the first waves of the rollouts that a change of a secret starts.
@@ -192,7 +224,7 @@ fn roll_back(builder: &mut PlanBuilder, options: UpgradeOptions) -> Result<(), F
     if instance.running_rollout().is_none_or(|running| running.spec() != to || !running.is_rollback) {
         // A rollback may overcommit a worker: refusing it would leave a faulty version running.
         builder.state.flows.check_target(&instance, to)?;
-        builder.push(Step::Begin(to, Purpose::Rollback, None))?;
+        begin(builder, to, Purpose::Rollback, None)?;
     }
     builder.push(Step::SetOptions(options, false))
 }
@@ -245,8 +277,18 @@ fn change(builder: &mut PlanBuilder, change: &Change) -> Result<(), Failure> {
     }
     flows.check_room(&instance, to)?;
     let canary = resolve_canary(flows, &instance, to, overrides.canary.as_ref())?;
-    builder.push(Step::Begin(to, purpose, canary))?;
+    begin(builder, to, purpose, canary)?;
     builder.push(Step::SetOptions(options, now))
+}
+
+/// Starts a rollout, and releases the pins that its placement excludes. The command's plan names that as a danger.
+fn begin(builder: &mut PlanBuilder, to: u32, purpose: Purpose, canary: Option<Canary>) -> Result<(), Failure> {
+    builder.push(Step::Begin(to, purpose, canary))?;
+    let excluded = builder.state.flows.excluded_pins(&builder.instance());
+    if excluded.is_empty() {
+        return Ok(());
+    }
+    builder.push(Step::ReleasePins(excluded.iter().map(|pin| pin.node).collect()))
 }
 
 /// The purpose of the rollout that a command starts; `None` if every connected task has what it asks for.

@@ -14,6 +14,7 @@ mod identity;
 mod lost_runs;
 mod min_ready;
 mod outbox;
+mod pins;
 mod replacement;
 mod reservations;
 mod rights;

@@ -4,6 +4,7 @@ use super::entry::{DataEntry, Record};
 use super::{DataStore, unix_ms};
 use longshore_wire::TaskId;
 use longshore_wire::data::DataContents;
+use std::os::unix::fs::FileTypeExt as _;
 use std::{fs, io};
 
 /// The occasion on which a task's data directory is inspected.
@@ -46,7 +47,7 @@ impl DataStore {
             return Ok(None);
         }
         let earlier = record.contents.unwrap_or_default();
-        let is_empty = !entry.has_files()?;
+        let is_empty = !entry.has_data()?;
         let has_files = !is_empty || (earlier.has_files && inspection != Inspection::Exit);
         let contents = DataContents { has_files, ..earlier };
         let is_spool = match inspection {
@@ -71,13 +72,35 @@ impl DataEntry {
         }
         Ok(false)
     }
+
+    /// Like [`Self::has_files`], without what a task can do without on another worker.
+    pub(super) fn has_data(&self) -> io::Result<bool> {
+        for entry in fs::read_dir(self.path())? {
+            let entry = entry?;
+            let is_endpoint = entry.file_type().is_ok_and(|kind| kind.is_socket() || kind.is_fifo());
+            if !is_endpoint && !is_disposable(&entry.file_name().to_string_lossy()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Whether a name at the top of a data directory is the cache in `$HOME`, or belongs to the file system or a runtime.
+fn is_disposable(name: &str) -> bool {
+    // The bookkeeping of Troy's connectors.
+    let is_of_connector = name.starts_with('.')
+        && [".position", ".written", ".resend"].iter().any(|suffix| name.trim_end_matches(".new").ends_with(suffix));
+    is_of_connector || matches!(name, ".cache" | "lost+found" | "longshore-compose.json" | "longshore-compose.tmp")
 }
 
 /// The contents when a process starts. `earlier` is the record of the directory, or the default if that had to be
 /// created. `new_revision` is the task's revision, or 0 if that has run here before.
-pub(super) fn at_start(earlier: &Record, has_files: bool, new_revision: u64) -> DataContents {
+pub(super) fn at_start(earlier: &Record, entry: &DataEntry, new_revision: u64) -> DataContents {
+    let has_files = entry.has_data().unwrap_or(true);
     let may_be_empty = earlier.is_spool || earlier.contents.is_some_and(|contents| !contents.has_files);
-    if has_files || may_be_empty {
+    // Release 0.9.0 has recorded a cache as files, so a directory that still has one was not lost.
+    if may_be_empty || entry.has_files().unwrap_or(true) {
         DataContents { has_files, ..earlier.contents.unwrap_or_default() }
     } else {
         DataContents { has_files, empty_start_ms: unix_ms(), empty_start_revision: new_revision }

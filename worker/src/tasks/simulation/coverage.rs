@@ -36,6 +36,7 @@ invariants! {
     RebootWaitsForChange: 10,
     RebootSparesScheduledRun: 50,
     DataWaitsForItsMachine: 250,
+    NoTaskStartsWithoutItsData: 100,
     FrozenTaskKeepsItsSpecification: 20,
     FrozenTaskKeepsItsRights: 100,
     FlagsCoverOnlyTheirPlan: 5000,

@@ -51,6 +51,7 @@ pub(super) struct Memory {
     pub(super) services: [Service; MAX_SITES],
     pub(super) adoptions: super::adoptions::Adoptions,
     pub(super) interruptions: Interruptions,
+    pub(super) pins: super::pins::Pins,
     pub(super) expected_starts: Vec<Expectation>,
     /// How often the process of each site and revision has taken its machine down while it could be rolled back.
     pub(super) machine_crashes: BTreeMap<(usize, u64), u32>,
@@ -76,6 +77,7 @@ pub(super) fn check(world: &mut World) {
     data_is_scratch_only_while_its_version_says_so(world);
     exclusive_task_runs_at_most_once(world);
     interruptions::check(world);
+    super::pins::check(world);
     alerts::check(world);
     super::conditions::check(world);
     super::adoptions::check(world);

@@ -60,6 +60,9 @@ impl<'a> Operator<'a> {
         if matches!(command, Command::Upgrade { .. } | Command::StartInstance(_)) {
             self.world.memory.interruptions.outside_plan.clear();
         }
+        if matches!(&command, Command::Upgrade { .. } | Command::Update(_)) && self.instances.contains(&LEDGER) {
+            self.world.memory.pins.consent_to(&self.world.cluster.state, &command);
+        }
         self.world.commit(command).is_ok()
     }
 
@@ -195,7 +198,7 @@ impl<'a> Operator<'a> {
         self.snapshot = self.world.state().without_outcomes();
     }
 
-    /// Restores the latest snapshot. New tasks may return to its secret values, and leased ones to its versions.
+    /// Restores the latest snapshot. New tasks may return to its secret values.
     pub(super) fn restore(&mut self) {
         self.world.run_for(RESTART_MS);
         self.world.trace(format_args!("operator: restores the snapshot"));
@@ -208,9 +211,9 @@ impl<'a> Operator<'a> {
         self.world.memory.has_lost_versions |=
             self.snapshot.flows().apps().get(APP).unwrap().versions.len() < self.world.versions().len();
         self.world.cluster = Cluster::restore(self.snapshot.clone(), self.world.now);
+        super::pins::restore(self.world);
         for instance in self.instances.clone() {
-            let restored = self.snapshot.flows().instances().get(instance);
-            if restored.is_some_and(|it| it.when_lost == WhenLost::Replace) || self.world.had_legacy_rules() {
+            if self.world.had_legacy_rules() {
                 self.allow_return_to(instance, 0);
             }
             self.allow_older_values(instance);
@@ -252,6 +255,10 @@ impl<'a> Operator<'a> {
         };
         if instance == TILL && self.world.random.one_in(8) {
             spec = InstanceSpec { per: Some(SHOP_LABEL.to_owned()), ..spec.with_on("2").unwrap() };
+        }
+        if instance == LEDGER && self.world.random.one_in(2) {
+            spec.when_lost = Some(WhenLost::Replace);
+            self.world.memory.pins.is_replaceable = true;
         }
         assert!(self.send(Command::StartInstance(spec)));
         self.instances.push(instance);

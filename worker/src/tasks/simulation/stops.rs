@@ -1,6 +1,6 @@
 //! Stops an instance and starts it again, as for a consistent backup. No worker may get a version by that alone.
 
-use super::app::{APP, TILL};
+use super::app::{APP, LEDGER, TILL};
 use super::coverage::Invariant;
 use super::interruptions::process;
 use super::operator::{DEADLINE_MS, Operator};
@@ -43,7 +43,7 @@ pub(super) fn stop_and_start(operator: &mut Operator, name: &'static str) {
         on: wanted.on,
         per: wanted.per,
         selector: wanted.selector,
-        when_lost: Some(wanted.when_lost),
+        when_lost: Some(wanted.when_lost).filter(|_| name != LEDGER || operator.world.memory.pins.is_replaceable),
         rollout_defaults: before.rollout_defaults.clone(),
         window: before.window.clone(),
         ..InstanceSpec::default()

@@ -109,7 +109,9 @@ fn check_placement(
         state.flows().data().apps_with_data(name, node.id).any(|app| app == spec.app)
             || state.flows().data().instances_pinned_to(node.id).contains(name.as_str())
     };
-    let is_pinned = state.flows().apps().data_policy(stopped) == DataPolicy::Pinned;
+    let is_pinned = state.flows().apps().data_policy(stopped) == DataPolicy::Pinned
+        || !state.flows().data().awaited_workers(stopped).is_empty()
+        || state.flows().tasks().of_instance(name).any(|task| state.flows().data().is_pinned(task));
     let mut workers = state.nodes().workers().filter(|node| selector.matches(node, node.state));
     if is_pinned
         && !given.on

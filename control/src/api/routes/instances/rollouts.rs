@@ -1,14 +1,15 @@
 //! The routes that start or continue a rollout: upgrade, update, rollback and promote.
 
 use super::archive::Target;
+use super::release::empty_start;
 use super::{describe_after_commit, parse_argument, parse_when_lost, placement_text};
 use crate::api::views::changes;
 use crate::api::views::instances::options;
 use crate::api::views::read::parse_selector;
 use crate::api::{Api, Context, views};
 use crate::consensus::audit::mark_audited;
-use longshore_api::Consistency;
 use longshore_api::instances::{self as api, InstancePlan, PromoteRollout, StartRollout, UpdateInstance};
+use longshore_api::{Consents, Consistency};
 use longshore_http::{Input, Problem};
 use longshore_state::{
     ChangeKind, Command, Instance, Rollout, RolloutDefaults, RolloutState, State, Update, UpgradeTarget, WindowChange,
@@ -18,11 +19,13 @@ use longshore_wire::level::SAFE_CHANGES;
 
 /// Starts a rollout to the requested app version, by default the newest.
 pub(super) async fn upgrade(api: Api, input: Input<1, (), StartRollout>) -> Result<api::Instance, Problem> {
-    start_rollout(&api, &input.path[0], input.body, UpgradeTarget::Newest).await
+    let consents = input.consents();
+    start_rollout(&api, &input.path[0], input.body, UpgradeTarget::Newest, consents).await
 }
 
 /// Starts a rollback. By default it uses the batch size of the last rollout.
 pub(super) async fn rollback(api: Api, input: Input<1, (), StartRollout>) -> Result<api::Instance, Problem> {
+    let consents = input.consents();
     let mut request = input.body;
     if request.archive.is_some() {
         return Err(Problem::invalid("archive: not allowed in a rollback"));
@@ -40,19 +43,21 @@ pub(super) async fn rollback(api: Api, input: Input<1, (), StartRollout>) -> Res
             "canary: a rollback has no canary; to try an earlier version on some workers first, upgrade to it",
         ));
     }
-    start_rollout(&api, &input.path[0], request, UpgradeTarget::Previous).await
+    start_rollout(&api, &input.path[0], request, UpgradeTarget::Previous, consents).await
 }
 
 /// Continues a rollout that has changed its first tasks (the canaries) and waits for an operator's approval.
 pub(super) async fn promote(api: Api, input: Input<1, (), PromoteRollout>) -> Result<api::Instance, Problem> {
+    let consents = input.consents();
     let Input { path: [name], body: PromoteRollout { force, dry_run }, .. } = input;
     let state = api.read(Consistency::Linearizable).await?;
     let command = Command::Promote { instance: name.clone(), force };
-    if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command).await }
+    if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command, consents).await }
 }
 
 /// Changes an instance's specification and rolls out the change.
 pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Result<api::Instance, Problem> {
+    let consents = input.consents();
     let Input { path: [name], body: mut request, .. } = input;
     if request.rollout.to.is_some() {
         return Err(Problem::invalid("rollout.to: not allowed in an update; use `version` instead"));
@@ -64,7 +69,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Res
     let (state, version) = target.resolve(state)?;
     request.version = version;
     let command = Command::Update(Box::new(parse_update(&state, state.flows().instances().find(&name)?, request)?));
-    if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command).await }
+    if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command, consents).await }
 }
 
 /// Validates a request to change an instance, and converts it to the `Update` that is committed.
@@ -95,7 +100,8 @@ fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> 
         on: request.on.map(placement_text),
         per: request.per,
         selector: selector.map(|selector| selector.to_string()),
-        when_lost: request.when_lost.map(parse_when_lost).transpose()?,
+        when_lost: parse_when_lost(request.when_lost)?,
+        resets_when_lost: request.when_lost == Some(api::WhenLost::Auto),
         managed_by: request.owner,
         options: resolve_options(
             state.flows(),
@@ -115,6 +121,7 @@ async fn start_rollout(
     name: &str,
     mut request: StartRollout,
     to: UpgradeTarget,
+    consents: Consents,
 ) -> Result<api::Instance, Problem> {
     let state = api.read(Consistency::Linearizable).await?;
     let app = state.flows().instances().find(name)?.app.clone();
@@ -128,7 +135,11 @@ async fn start_rollout(
         options: resolve_options(state.flows(), instance, ChangeKind::Upgrade(to), &options::parse_given(&request)?),
         overrides: options::parse_overrides(&request, &state)?,
     };
-    if request.dry_run { simulate(api, &state, name, &command) } else { commit(api, &state, name, command).await }
+    if request.dry_run {
+        simulate(api, &state, name, &command)
+    } else {
+        commit(api, &state, name, command, consents).await
+    }
 }
 
 /// Returns the instance's rollout of a specification, if it is running or waits for promotion after its canary tasks.
@@ -139,22 +150,30 @@ fn running_rollout(instance: &Instance) -> Option<&Rollout> {
 /// Returns the instance as it would be right after the command, with the command's plan.
 fn simulate(api: &Context, state: &State, name: &str, command: &Command) -> Result<api::Instance, Problem> {
     mark_audited();
-    let (after, plans) = changes::plan(state, command)?;
+    let (after, plan) = plan_for(state, name, command)?;
     let described = views::instances::instance(api, &after, after.flows().instances().find(name)?);
-    Ok(api::Instance { dry_run: true, plan: plan_for(state, name, plans), ..described })
+    Ok(api::Instance { dry_run: true, plan: Some(plan), ..described })
 }
 
 /// Commits the command, and returns the instance with the command's plan.
-async fn commit(api: &Context, state: &State, name: &str, command: Command) -> Result<api::Instance, Problem> {
-    let plan = plan_for(state, name, changes::plan_before_commit(state, &command));
+async fn commit(
+    api: &Context,
+    state: &State,
+    name: &str,
+    command: Command,
+    consents: Consents,
+) -> Result<api::Instance, Problem> {
+    // The commit reports the error of an invalid command.
+    let plan = plan_for(state, name, &command).ok().map(|(_, plan)| plan);
+    consents.check(plan.iter().flat_map(|plan| plan.dangers.iter().cloned()))?;
     changes::commit(api, &command).await?;
     Ok(api::Instance { plan, ..describe_after_commit(api, name).await? })
 }
 
-/// Picks from `plans` the predicted effect of a command on the instance `name`. If there is none, the command leaves
-/// all of its tasks unchanged.
-fn plan_for(state: &State, name: &str, plans: Vec<InstancePlan>) -> Option<InstancePlan> {
-    let instance = state.flows().instances().get(name)?;
+/// Simulates a command. Returns the state after it, and its effect on the instance `name`.
+fn plan_for(state: &State, name: &str, command: &Command) -> Result<(State, InstancePlan), Problem> {
+    let (after, plans) = changes::plan(state, command)?;
+    let instance = state.flows().instances().find(name)?;
     let unchanged = || InstancePlan {
         instance: name.to_owned(),
         from_version: instance.version,
@@ -162,5 +181,8 @@ fn plan_for(state: &State, name: &str, plans: Vec<InstancePlan>) -> Option<Insta
         unchanged: state.flows().placed_tasks(instance).count(),
         ..InstancePlan::default()
     };
-    Some(plans.into_iter().find(|plan| plan.instance == name).unwrap_or_else(unchanged))
+    let mut plan = plans.into_iter().find(|plan| plan.instance == name).unwrap_or_else(unchanged);
+    let abandoned = state.flows().abandoned_pins(after.flows().instances().find(name)?);
+    plan.dangers.extend(abandoned.into_iter().map(|worker| empty_start(state, name, worker)));
+    Ok((after, plan))
 }

@@ -124,7 +124,10 @@ fn pin_warning(state: &State, instance: &str, worker: &Node) -> Option<String> {
     let record = state.flows().instances().get(instance)?;
     let task_count = record.on.task_count()?;
     let group = state.nodes().workers().filter(|node| record.group_of(node) == record.group_of(worker));
-    let has_pin = |node: &Node| state.flows().data().instances_pinned_to(node.id).contains(instance);
+    let data = state.flows().data();
+    // Loaded data takes precedence over a default pin that has no task.
+    let holds = |node: &Node| !data.pins_by_default(record) || state.flows().tasks().at(instance, node.id).is_some();
+    let has_pin = |node: &Node| data.instances_pinned_to(node.id).contains(instance) && holds(node);
     if has_pin(worker) || group.filter(|node| has_pin(node)).count() < task_count {
         return None;
     }

@@ -12,20 +12,20 @@ use crate::flows::tasks::Task;
 use crate::nodes::Nodes;
 use longshore_wire::NodeId;
 use longshore_wire::data::DataPolicy;
-use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::level::{SAFE_CHANGES, SAFE_DEFAULTS};
 use longshore_wire::task::DesiredNodeState;
 use std::collections::BTreeSet;
 
 /// Answers where the data of instances is, and explains that to operators.
 #[derive(Clone, Copy)]
 pub struct DataFinder<'a> {
-    nodes: &'a Nodes,
-    apps: &'a Apps,
-    instances: &'a Instances,
-    tasks: &'a Tasks,
-    locations: &'a Locations,
-    catalog: Catalog<'a>,
-    grouping: Grouping<'a>,
+    pub(super) nodes: &'a Nodes,
+    pub(super) apps: &'a Apps,
+    pub(super) instances: &'a Instances,
+    pub(super) tasks: &'a Tasks,
+    pub(super) locations: &'a Locations,
+    pub(super) catalog: Catalog<'a>,
+    pub(super) grouping: Grouping<'a>,
 }
 
 impl<'a> DataFinder<'a> {
@@ -46,22 +46,25 @@ impl<'a> DataFinder<'a> {
         missing.map(|((_, name, _), _)| name.as_str()).collect()
     }
 
-    /// Whether another worker of a task's group has files of its instance that no task uses.
+    /// Whether another worker of a task's group has files of its instance that no task uses, and that no operator has given up.
     pub(crate) fn has_left_files_behind(self, task: &Task) -> bool {
         let Some(instance) = self.instances.get(&task.instance) else { return false };
         self.grouping.vacant_locations(instance).into_iter().any(|location| {
             self.grouping.location_group(instance, location) == self.grouping.task_group(instance, task)
                 && self.locations.known.contains_key(&(location.node, task.instance.clone(), task.app.clone()))
+                && !self.is_released(&task.instance, &task.app, location.node)
         })
     }
 
     /// The instances that are pinned to a worker, whether or not they have a task there.
     pub fn instances_pinned_to(self, node: NodeId) -> BTreeSet<&'a str> {
-        let tasks = self
-            .tasks
-            .on(node)
-            .filter(|task| task.exclusive && self.catalog.task_data_policy(task) == DataPolicy::Pinned);
-        let recorded = self.locations.pins_on(node).map(|pin| pin.instance.as_str());
+        let tasks = self.tasks.on(node).filter(|task| self.is_pinned(task));
+        // A task may have emptied the directory since its pin was recorded.
+        let is_emptied = |pin: &Location| {
+            self.tasks.at(&pin.instance, node).is_some_and(|task| task.app == pin.app && !self.has_data(task))
+                && self.instances.get(&pin.instance).is_some_and(|instance| self.pins_by_default(instance))
+        };
+        let recorded = self.locations.pins_on(node).filter(|pin| !is_emptied(pin)).map(|pin| pin.instance.as_str());
         recorded.chain(tasks.map(|task| task.instance.as_str())).collect()
     }
 
@@ -127,8 +130,13 @@ impl<'a> DataFinder<'a> {
             Some(node) if !node.is_disconnected() => "when that worker matches the flow and can run it".to_owned(),
             _ => "when that worker connects".to_owned(),
         };
+        let release = if self.nodes.level() >= SAFE_DEFAULTS {
+            format!("flow release {instance} --node {node_name} --empty")
+        } else {
+            format!("data remove {instance} {node_name}")
+        };
         format!(
-            "its data is pinned to '{node_name}', so it starts {until}; to give up that data, run `longshore data remove {instance} {node_name}`, or `longshore node remove {node_name} --force` if the machine is gone"
+            "its data is pinned to '{node_name}', so it starts {until}; to start it without that data, run `longshore {release}`"
         )
     }
 }

@@ -23,6 +23,9 @@ pub(crate) struct KnownData {
     /// Set if the data was on a machine that this worker has replaced, and has not been loaded here.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) is_missing: bool,
+    /// Set if an operator has let the instance start without this data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) is_released: bool,
 }
 
 impl Task {

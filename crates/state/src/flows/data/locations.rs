@@ -166,6 +166,9 @@ impl Flows {
     pub(crate) fn update_pins(&mut self, name: &str) {
         let Some(instance) = self.instances.get(name) else { return };
         let pinned = self.apps.data_policy(instance) == DataPolicy::Pinned;
+        if self.data().pins_by_default(instance) {
+            return self.update_default_pins(name);
+        }
         let mut changed = self.locations.of_instance(instance);
         if !pinned {
             changed.retain(|location| location.pinned);

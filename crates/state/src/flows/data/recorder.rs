@@ -7,12 +7,13 @@ use crate::flows::data::known::KnownData;
 use crate::flows::data::locations::{Key, Location};
 use crate::flows::groups::with_group;
 use crate::flows::options::WhenLost;
+use crate::flows::record::Instance;
 use crate::flows::tables::{Apps, Instances, Tasks};
 use crate::flows::tasks::Task;
 use crate::nodes::Nodes;
 use crate::outcome::{Outcome, Reply};
 use longshore_wire::data::{DataContents, DataPolicy};
-use longshore_wire::level::{GATE, INCIDENTS};
+use longshore_wire::level::{GATE, INCIDENTS, SAFE_DEFAULTS};
 use longshore_wire::task::TaskState;
 use longshore_wire::{Labels, NodeId};
 
@@ -48,9 +49,10 @@ impl DataRecorder<'_> {
         let DataContents { has_files, empty_start_ms, empty_start_revision } = contents;
         // A pinned task may write its first files just before its machine dies.
         if has_files || policy == DataPolicy::Pinned {
-            self.locations
-                .known
-                .insert(key, KnownData { empty_start_ms, group: task.group.clone(), is_missing: false });
+            // A task that is leaving may report once more.
+            let is_released = !task.assigned && earlier.as_ref().is_some_and(|earlier| earlier.is_released);
+            let known = KnownData { empty_start_ms, group: task.group.clone(), is_missing: false, is_released };
+            self.locations.known.insert(key, known);
         }
         if self.locations.known.len() > self.tasks.by_instance.len() + MAX_UNUSED_RECORDS {
             let mut known = self.locations.known.clone().into_iter().collect::<Vec<_>>();
@@ -88,16 +90,24 @@ impl DataRecorder<'_> {
         });
         let pins = pins.map(|pin| (&pin.instance, &pin.app, &pin.group));
         let with_files = before.locations.known_data_on(old).map(|((_, name, app), known)| (name, app, &known.group));
-        let stays = |name: &str| self.instances.get(name).is_some_and(|instance| instance.when_lost == WhenLost::Wait);
-        let expected = pins.chain(with_files.filter(|(name, ..)| stays(name))).map(|(name, app, group)| {
-            ((new, name.clone(), app.clone()), KnownData { empty_start_ms: 0, group: group.clone(), is_missing: true })
-        });
+        let is_pinned = |name: &str| before.data().instances_pinned_to(old).contains(name);
+        let stays = |instance: &Instance| {
+            instance.when_lost == WhenLost::Wait
+                || (before.data().pins_by_default(instance) && is_pinned(&instance.name))
+        };
+        let expected = pins.chain(with_files.filter(|(name, ..)| self.instances.get(name).is_some_and(stays))).map(
+            |(name, app, group)| {
+                (
+                    (new, name.clone(), app.clone()),
+                    KnownData { group: group.clone(), is_missing: true, ..KnownData::default() },
+                )
+            },
+        );
         let expected: Vec<_> = expected.collect();
         self.locations.known.extend(expected);
     }
 
-    /// Records the location of a task's data. Must be called before the task or its status is removed.
-    pub(crate) fn record_task_data(&mut self, instance: &str, node: NodeId) {
+    fn record_task_data(&mut self, instance: &str, node: NodeId, is_pinned: bool) {
         if !self.nodes.tracks_data() {
             return;
         }
@@ -108,7 +118,8 @@ impl DataRecorder<'_> {
         let key = (task.instance.clone(), task.app.clone(), node);
         match self.catalog.task_data_policy(task) {
             // A pinned task needs no lease, so it may have run without ever being reported.
-            DataPolicy::Pinned => self.record_location(key, true),
+            DataPolicy::Pinned => self.record_location(key, is_pinned),
+            DataPolicy::Keep if is_pinned => self.record_location(key, true),
             DataPolicy::Keep if has_run && !self.has_failed_without_data(task) => self.record_location(key, false),
             DataPolicy::Keep => {}
             DataPolicy::Scratch => self.locations.remove(&key),
@@ -133,7 +144,11 @@ impl DataRecorder<'_> {
         // The operator has decided what the next task finds.
         self.locations.known.remove(&(key.2, key.0.clone(), key.1.clone()));
         if present {
-            let pinned = self.locations.all.get(&key).is_some_and(|location| location.pinned);
+            // The first start of an instance releases the pins that it does not want.
+            let is_wanted =
+                self.instances.get(&key.0).is_none_or(|instance| instance.pins_by_default(self.nodes, self.apps));
+            let pinned = (is_wanted && self.nodes.level() >= SAFE_DEFAULTS)
+                || self.locations.all.get(&key).is_some_and(|location| location.pinned);
             self.record_location(key, pinned);
         } else {
             self.locations.remove(&key);
@@ -166,6 +181,12 @@ impl DataRecorder<'_> {
 }
 
 impl Flows {
+    /// Records the location of a task's data. Must be called before the task or its status is removed.
+    pub(crate) fn record_task_data(&mut self, instance: &str, node: NodeId) {
+        let is_pinned = self.tasks.at(instance, node).is_some_and(|task| self.data().is_pinned(task));
+        self.data_recorder().record_task_data(instance, node, is_pinned);
+    }
+
     pub(crate) const fn data_recorder(&mut self) -> DataRecorder<'_> {
         DataRecorder {
             nodes: &self.auth.nodes,

@@ -63,6 +63,7 @@ impl Flows {
                 || self.restored_tasks().ends_drain(worker, status)
                 || self.resolver().has_unrecorded_secrets(worker, status)
                 || self.is_unrecorded_loss(worker, status)
+                || self.data().late_files(worker, status).is_some()
         })
     }
 

@@ -8,7 +8,7 @@ use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::tasks::Task;
 use crate::nodes::cluster::LastRun;
 use longshore_wire::NodeId;
-use longshore_wire::level::KEPT_TASKS;
+use longshore_wire::level::{KEPT_TASKS, SAFE_DEFAULTS};
 use longshore_wire::task::TaskStatus;
 
 impl Flows {
@@ -93,6 +93,10 @@ impl Flows {
         match holder.map(|task| (task.node, task.leased && self.nodes().is_waiting_for_old_leases())) {
             Some((holder, true)) => {
                 self.remove_task(name, holder);
+                // The instance has left that worker since, so an operator must have released its pin.
+                if self.level() >= SAFE_DEFAULTS {
+                    self.locations.unpin(name, holder);
+                }
                 self.nodes_mut().last_revision = moved.revision;
                 self.tasks.insert(moved);
             }

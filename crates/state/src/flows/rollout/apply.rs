@@ -39,7 +39,11 @@ impl Flows {
                 ensure(replaced.is_none_or(|replaced| replaced.eq_ignoring_secrets(spec)))?;
             }
             Step::Choose(number) => instance.specs.get_mut(number).ok_or_else(misfit)?.chosen_revision = revision,
-            Step::Begin(to, purpose, canary) => return self.begin(ctx, instance, *to, (*purpose, canary.clone())),
+            Step::Begin(to, purpose, canary) => {
+                self.begin(ctx, instance, *to, (*purpose, canary.clone()))?;
+                self.update_default_pins(name);
+                return Ok(());
+            }
             Step::SetOptions(options, now) => {
                 let rollout = running(&mut instance, RolloutSubject::Spec)?;
                 rollout.options = *options;
@@ -82,8 +86,16 @@ impl Flows {
             Step::Promote => running(&mut instance, RolloutSubject::Spec)?.canary_phase = Some(CanaryPhase::Promoted),
             Step::Fail(subject) => self.end(&mut instance, *subject, RolloutState::Failed, revision)?,
             Step::Complete(subject) => self.end(&mut instance, *subject, RolloutState::Complete, revision)?,
+            Step::SetFailover(failover) => instance.failover = *failover,
+            Step::ReleasePins(workers) => workers.iter().for_each(|worker| self.release_pin(name, *worker)),
         }
         self.instances.insert(instance);
+        if matches!(
+            step,
+            Step::SetFailover(_) | Step::Fail(RolloutSubject::Spec) | Step::Complete(RolloutSubject::Spec)
+        ) {
+            self.update_default_pins(name);
+        }
         Ok(())
     }
 

@@ -35,6 +35,9 @@ pub struct Update {
     pub selector: Option<String>,
     /// What happens to a task whose worker is lost.
     pub when_lost: Option<WhenLost>,
+    /// Whether `when_lost` returns to its default.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub resets_when_lost: bool,
     /// The `name` field of the `longshore apply` file that manages the instance.
     #[serde(rename = "owner")]
     pub managed_by: Option<String>,
@@ -70,8 +73,12 @@ impl Update {
     /// Whether the update sets any field of the specification.
     pub(crate) fn changes_spec(&self) -> bool {
         let changes_placement =
-            self.on.is_some() || self.per.is_some() || self.selector.is_some() || self.when_lost.is_some();
+            self.on.is_some() || self.per.is_some() || self.selector.is_some() || self.chooses_when_lost();
         changes_placement || self.version.is_some() || !self.args.is_empty() || !self.unset_args.is_empty()
+    }
+
+    pub(crate) const fn chooses_when_lost(&self) -> bool {
+        self.when_lost.is_some() || self.resets_when_lost
     }
 }
 

@@ -4,7 +4,7 @@ use super::Update;
 use super::moves::TargetPlacement;
 use crate::flows::Flows;
 use crate::flows::groups::{Group, check_per};
-use crate::flows::instances::{check_args, missing_args, resolve_when_lost};
+use crate::flows::instances::{check_args, missing_args};
 use crate::flows::numbered_specs::Specification;
 use crate::flows::options::{Distribution, InstanceSpec};
 use crate::flows::record::Instance;
@@ -54,10 +54,10 @@ impl Flows {
         let adds_per = start.per.is_some() && base.per.is_none();
         let is_exclusivity_unchanged = (start.on == Distribution::All) == (base.on == Distribution::All);
         start.when_lost = update.when_lost;
-        let when_lost = if is_exclusivity_unchanged && !adds_per && update.when_lost.is_none() {
-            base.when_lost
-        } else {
-            resolve_when_lost(&start, flow)?
+        let is_changed = !is_exclusivity_unchanged || adds_per || update.when_lost.is_some() || update.resets_when_lost;
+        let when_lost = match self.apps.flow_of(instance, version) {
+            Some((app, flow)) if is_changed => self.resolve_when_lost(&start, app, flow)?,
+            _ => base.when_lost,
         };
         let selector = update.selector.clone().unwrap_or(base.selector);
         Selector::parse_for_flow(&selector)?;

@@ -2,13 +2,13 @@
 
 use crate::flows::deployments::SwitchPolicy;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{Canary, RolloutDefaults, UpgradeOptions};
+use crate::flows::options::{Canary, Failover, RolloutDefaults, UpgradeOptions};
 use crate::flows::record::Instance;
 use crate::flows::rollout::Rollout;
 use crate::flows::tasks::Task;
 use longshore_wire::data::is_default;
 use longshore_wire::deployment::Window;
-use longshore_wire::{ShortId, TaskId};
+use longshore_wire::{NodeId, ShortId, TaskId};
 use serde::{Deserialize, Serialize};
 
 /// Changes to one instance and its tasks, which are applied together or not at all.
@@ -51,6 +51,9 @@ pub(crate) enum Step {
     Promote,
     Fail(RolloutSubject),
     Complete(RolloutSubject),
+    SetFailover(Failover),
+    /// Lets the instance start without its data on these workers.
+    ReleasePins(Vec<NodeId>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,7 +7,6 @@ use crate::flows::restore::adoption_reason;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::placement::Requirements;
-use longshore_wire::data::DataPolicy;
 use longshore_wire::task::DesiredNodeState;
 
 /// A label value that lacks tasks.
@@ -68,8 +67,7 @@ impl State {
     fn group_exists(&self, group: &Group) -> bool {
         let has_left = |node| self.nodes().node(node).is_none_or(|node| group.instance.group_of(node) != group.value);
         let is_stopping_pin = || {
-            self.flows.apps.data_policy(group.instance) == DataPolicy::Pinned
-                && group.tasks.iter().any(|task| !task.assigned && has_left(task.node))
+            group.tasks.iter().any(|task| !task.assigned && has_left(task.node) && self.flows.data().is_pinned(task))
         };
         group.value.is_some()
             && (!group.workers.is_empty() || group.pins().any(|pin| has_left(pin.node)) || is_stopping_pin())

@@ -38,7 +38,10 @@ impl DataWatch {
 
     pub(super) async fn poll(&mut self, machine: &TaskMachine, context: &Arc<Context>, now: u64) {
         if self.deadline(machine).is_some_and(|deadline| deadline <= now) {
-            self.interval_ms = (self.interval_ms * 2).clamp(INITIAL_POLL_INTERVAL_MS, MAX_POLL_INTERVAL_MS);
+            // A task with a lease would fail over without the files of which the cluster has not heard.
+            let is_urgent = machine.spec().exclusive && machine.spec().partitions.is_empty() && !self.has_seen_files;
+            let longest_ms = if is_urgent { INITIAL_POLL_INTERVAL_MS } else { MAX_POLL_INTERVAL_MS };
+            self.interval_ms = (self.interval_ms * 2).clamp(INITIAL_POLL_INTERVAL_MS, longest_ms);
             self.next_poll = now + self.interval_ms;
             let may_be_spool = self.has_seen_files && machine.spec().data.policy != DataPolicy::Pinned;
             self.inspect(machine, context, if may_be_spool { Inspection::SpoolCheck } else { Inspection::Poll }).await;
