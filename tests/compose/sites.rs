@@ -41,7 +41,9 @@ fn a_site_gets_its_own_files_and_its_change_restarts_nothing_at_the_others() {
     fleet.cli.text(&["node", "label", "worker-1", "site=ulm"]);
     let _kiel = fleet.join("kiel", "site=kiel");
     fleet.engine.shell("docker commit -c 'ENV MODEL=old' $(docker create box:1 sh) old:1");
-    let app = format!("{APP}pack_images = true\npermissions.'conf/key' = {{ mode = '400', owner = '7' }}\n");
+    let app = format!(
+        "plain = ['conf/key']\n{APP}pack_images = true\npermissions.'conf/key' = {{ mode = '400', owner = '7' }}\n"
+    );
     let files = [
         ("app.toml", app.as_str()),
         ("compose.yaml", PROJECT),
@@ -188,7 +190,7 @@ fn packing_names_the_file_and_line_of_a_sites_mistake() {
         assert_applied(with("compose.site.yaml", &text), false, &["sites/ulm/compose.site.yaml:4: ", error]);
     }
     assert_applied(with("compose.site.yml", ""), false, &["rename it to compose.site.yaml"]);
-    assert_applied(with(".env", "VAT=7\nDB_PASSWORD=x"), true, &["sites/ulm/.env:2 seems to hold a password"]);
+    assert_applied(with(".env", "VAT=7\nDB_PASSWORD=x"), false, &["sites/ulm/.env:2 seems to hold a password"]);
     assert_eq!(with(".env", "VAT=7"), (true, String::new()));
     let outside = ("app.toml".to_owned(), APP.replace("'sites/", "'../"));
     assert_applied(pack(&[outside]), false, &["app.toml:3", "inside the app"]);

@@ -22,9 +22,9 @@ fn data_follows_a_volumes_name_and_a_changed_file_arrives_as_with_git() {
         [("compose.yaml", &*first), ("conf/a", "1"), ("acme.json", ""), (".env", "A=1"), (".gitignore", "postgres")];
     fleet.write("stack", &[&files[..], &[("postgres/PG_VERSION", "16")]].concat());
     let commit = fleet.engine.shell("cd stack; git init -q; git add .; git -c user.name=a -c user.email=a@example.org commit -qm a; git rev-parse --short=7 HEAD");
-    let output =
-        assert_applied(fleet.apply(&[], &["--note", "first & <best>"]), true, &["git ignores postgres/PG_VERSION"]);
+    let output = assert_applied(fleet.apply(&[], &["--note", "first & <best>"]), true, &["left out postgres"]);
     assert!(!output.contains(".env"), "{output}");
+    assert_eq!(fleet.exec("db", "ls /pg"), "");
     for command in
         [&["app", "show", "stack"][..], &["flow", "show", "stack"], &["task", "list", "-o", "wide"], &["events"]]
     {
@@ -89,5 +89,23 @@ fn a_mounted_file_gets_its_permissions_and_a_missing_env_file_stops_the_apply() 
     assert_applied(fleet.apply(&[("app.toml", &with(&["keys/ro.key", "rw.key", "site.key"]))], &[]), true, &[]);
     assert_eq!(fleet.exec("db", "stat -c %a:%u:%g /keys/ro.key /rw.key /site.key | uniq"), "600:999:998");
     assert_eq!(fleet.exec("db", "stat -c %u /keys/public"), "0");
+    fleet.stop();
+}
+
+#[test]
+fn an_image_gets_no_private_file_and_a_mounted_key_stays_private() {
+    if !has_executables(&["git"]) {
+        return;
+    }
+    let Some(fleet) = Fleet::start() else { return };
+    let service = "build: ../source, init: true, command: sleep 900, user: '999', volumes: ['./conf:/conf:ro']";
+    fleet.write("source", &[("Dockerfile", "FROM box:1\nCOPY . /app\n"), (".gitignore", ".env"), (".env", "A=1")]);
+    let project = format!("services: {{web: {{{service}}}}}");
+    fleet.write("stack", &[("compose.yaml", &project), ("conf/tls.key", "key"), ("conf/page", "page")]);
+    fleet.engine.shell("chmod 600 stack/conf/*");
+    assert_applied(fleet.apply(&[], &[]), false, &["source/.env' into its image", ".dockerignore"]);
+    fleet.write("source", &[(".dockerignore", ".env")]);
+    assert_applied(fleet.apply(&[], &[]), true, &[]);
+    assert_eq!(fleet.exec("web", "cat /conf/*; stat -c \" %a\" /conf/*"), "pagekey 444\n 600");
     fleet.stop();
 }

@@ -5,6 +5,7 @@ mod difference;
 
 pub(crate) use archive::AppArchive;
 
+use crate::error::CliError;
 use crate::legacy;
 use crate::output::warn;
 use crate::output::{self, Progress, format_size};
@@ -14,7 +15,7 @@ use longshore_api::{Client, Code, Error, cluster, nodes};
 use longshore_archive::image::architecture_of;
 use longshore_archive::parts::StoredImage;
 use longshore_archive::template::outdated_archive_warnings;
-use longshore_archive::{Cluster, Destination, Limits, PackOptions, PackPhase, PackProgress, PackReport};
+use longshore_archive::{ArchiveError, Cluster, Destination, Limits, PackOptions, PackPhase, PackProgress, PackReport};
 use longshore_wire::app::{COMPOSE_RUNTIME, LARGE_FORMAT, LINKS_FORMAT, MAX_SMALL_ARCHIVE_BYTES, Manifest};
 use longshore_wire::level::IMAGES;
 use longshore_wire::version::VersionDetails;
@@ -43,8 +44,12 @@ pub(crate) fn pack_into(
     let mut progress = Progress::new(format!("packing {}", dir.display()), 0);
     let mut on_progress = |step| progress.show(|| describe_packing(step));
     let cluster = Cluster { destination: &destination, images: stored_images };
-    let report =
-        longshore_archive::pack_with_progress(dir, &PackOptions { name }, &mut out, &cluster, &mut on_progress)?;
+    let packed =
+        longshore_archive::pack_with_progress(dir, &PackOptions { name }, &mut out, &cluster, &mut on_progress);
+    let report = match packed {
+        Err(ArchiveError::Refused(reason)) => return Err(CliError::usage(output::sanitize(&reason)).into()),
+        packed => packed?,
+    };
     drop(progress);
     out.flush().context("cannot write the app archive")?;
     for note in &report.notes {

@@ -76,12 +76,12 @@ fn parse_hours(text: &str) -> Option<(String, Duration)> {
 
 /// Prints a warning if another scheduler would read a window's cron expression differently.
 pub(crate) fn warn_about_cron(window: &Window) {
-    for warning in longshore_archive::cron_warnings(&window.cron) {
+    if let Some(warning) = longshore_archive::cron_warning(&window.cron) {
         output::message(&format!("warning: window: {}", output::sanitize(&warning)));
     }
 }
 
-/// Builds a window. Fails with a message for the operator if it is invalid or never opens.
+/// Builds a window. Fails with a message for the operator if it is invalid or ambiguous, or never opens.
 pub(crate) fn build_window(cron: &str, length: Duration, time_zone: Option<&str>) -> Result<Window, String> {
     let window = deployment::Window {
         cron: cron.trim().to_owned(),
@@ -89,6 +89,9 @@ pub(crate) fn build_window(cron: &str, length: Duration, time_zone: Option<&str>
         time_zone: time_zone.unwrap_or(DEFAULT_TIME_ZONE).trim().to_owned(),
     };
     longshore_archive::window::check(&window).map_err(|error| error.to_string())?;
+    if let Some(mistake) = longshore_archive::cron_mistake(&window.cron) {
+        return Err(mistake);
+    }
     Ok(Window { cron: window.cron, length_ms: window.length_ms, time_zone: Some(window.time_zone) })
 }
 

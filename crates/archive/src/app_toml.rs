@@ -18,7 +18,7 @@ pub(crate) use diagnostics::{line_of, suggestion};
 
 use crate::ArchiveError;
 use crate::manifest::{DOCKER, EXEC};
-use crate::troy::TROY;
+use crate::troy::{MAIN_TROY, TROY};
 use longshore_wire::app::{COMPOSE_RUNTIME, Flow, RequestEntry, check_name};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::rights::KeyScope;
@@ -46,6 +46,9 @@ pub(crate) struct AppToml {
     pub(crate) build: Vec<String>,
     /// The files and directories to pack; empty for all.
     pub(crate) include: Vec<String>,
+    pub(crate) exclude: Vec<String>,
+    /// The keys and files of site directories that only look like credentials.
+    pub(crate) plain: Vec<String>,
     pub(crate) flows: BTreeMap<String, Flow>,
     /// The named requests that the app handles, from the `[requests.NAME]` tables.
     pub(crate) requests: BTreeMap<String, RequestEntry>,
@@ -87,6 +90,10 @@ struct RawAppToml {
     build: Vec<String>,
     #[serde(default)]
     include: Vec<String>,
+    #[serde(default)]
+    exclude: Vec<String>,
+    #[serde(default)]
+    plain: Vec<String>,
     #[serde(default)]
     flows: BTreeMap<String, Spanned<RawFlow>>,
     #[serde(default)]
@@ -205,7 +212,7 @@ struct RawLimits {
     open_files: Option<Spanned<i64>>,
 }
 
-/// Parses `text`, the content of `app.toml`. `path` is used only in error messages.
+/// Parses `text`, the content of `app.toml`. `path` locates errors, and the app's other files.
 pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
     let source = Source { path, text };
     let raw: RawAppToml = toml::from_str(text).map_err(|error| {
@@ -217,6 +224,7 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
     }
     let runtime = match raw.runtime {
         Some(runtime) => source.runtime(runtime)?,
+        None if raw.flows.is_empty() && raw.requests.is_empty() => implied_runtime(path).to_owned(),
         None => EXEC.to_owned(),
     };
     let pack_images = source.pack_images(&runtime, &raw.flows)?;
@@ -245,6 +253,8 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
         runtime,
         build: raw.build,
         include: raw.include,
+        exclude: raw.exclude,
+        plain: raw.plain,
         flows,
         requests,
         watch,
@@ -253,6 +263,15 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
     };
     app.check_data_from()?;
     Ok(app)
+}
+
+/// Returns the runtime of an app whose `app.toml` at `path` declares nothing to run. It is the same as without that file.
+fn implied_runtime(path: &Path) -> &'static str {
+    match path.with_file_name("") {
+        dir if dir.join(MAIN_TROY).exists() => TROY,
+        dir if crate::compose::has_default_file(&dir) => COMPOSE_RUNTIME,
+        _ => EXEC,
+    }
 }
 
 /// The file being parsed. Its methods convert raw values and attach the line and key to each error.

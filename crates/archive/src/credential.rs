@@ -1,5 +1,7 @@
-//! Guesses whether a value is a password or a key. A wrong yes costs a secret or a warning, and a wrong no puts a
+//! Guesses whether a value is a password or a key. A wrong yes costs a secret or a line in `app.toml`, and a wrong no puts a
 //! password into git, so the guess leans to yes.
+
+use std::path::Path;
 
 /// A name that contains one of these is that of a credential.
 const NAME_PARTS: [&str; 14] = [
@@ -42,6 +44,28 @@ const HARMLESS_ENDINGS: [&str; 13] = [
 const ANNOUNCING_ENDINGS: [&str; 4] = ["password", "passwd", "passphrase", "authorization"];
 /// The values of switches, such as `AUTH_ENABLED`.
 const SWITCHES: [&str; 6] = ["true", "false", "yes", "no", "on", "off"];
+/// A file whose name ends with one of these is a credential as a whole.
+const KEY_FILE_ENDINGS: [&str; 17] = [
+    ".git-credentials",
+    ".htpasswd",
+    ".jks",
+    ".key",
+    ".keystore",
+    ".netrc",
+    ".p12",
+    ".pfx",
+    ".pgpass",
+    ".pypirc",
+    ".secret",
+    ".tfstate",
+    ".tfvars",
+    ".token",
+    "id_ecdsa",
+    "id_ed25519",
+    "id_rsa",
+];
+/// These mark a `.env` file as a sample.
+const SAMPLE_ENDINGS: [&str; 4] = [".example", ".sample", ".template", ".dist"];
 /// Generated keys are at least this long.
 const MIN_RANDOM_CHARS: usize = 16;
 
@@ -86,9 +110,59 @@ pub fn contains_credential(text: &str) -> bool {
     text.lines().any(line_has_credential)
 }
 
-/// Returns the number of the first line of a file that seems to hold a credential.
-pub(crate) fn find_line(text: &str) -> Option<usize> {
-    text.lines().position(line_has_credential).map(|index| index + 1)
+/// Whether a file has a name that commonly holds credentials, such as `.env` or `id_rsa`.
+pub(crate) fn is_credential_file(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let is_env = name.ends_with(".env") || [".env.", ".env-", ".env_", ".envrc"].iter().any(|it| name.starts_with(it));
+    (is_env && !SAMPLE_ENDINGS.iter().any(|it| name.ends_with(it))) || is_key_file(&name)
+}
+
+fn is_key_file(path: &str) -> bool {
+    KEY_FILE_ENDINGS.iter().any(|ending| path.ends_with(ending))
+}
+
+/// A place in a site's file that seems to hold a credential.
+pub struct Finding<'a> {
+    /// The entry of `plain` in `app.toml` that says otherwise: the line's key, or else the file's path.
+    pub name: String,
+    pub(crate) number: usize,
+    /// Empty for a binary file.
+    pub(crate) line: &'a str,
+}
+
+/// Searches a file of a site directory that is not empty. `text` is its [`readable_text`].
+pub fn find_in_site_file<'a>(path: &str, text: &'a str) -> Vec<Finding<'a>> {
+    if text.contains("CERTIFICATE-----") && !text.contains("PRIVATE KEY") {
+        return Vec::new();
+    }
+    let file_name = path.rsplit('/').next().unwrap_or(path);
+    let is_key = is_key_file(file_name);
+    if is_key && text.is_empty() {
+        return vec![Finding { name: path.to_owned(), number: 1, line: "" }];
+    }
+    // As in `secrets/db.txt`, whose one word is the password.
+    let is_bare_value = text.split_whitespace().count() == 1
+        && !text.contains(['=', '{', '#'])
+        && (is_credential_name(file_name) || path.contains("/secrets/"));
+    let mut found = Vec::new();
+    for (index, line) in text.lines().enumerate() {
+        let is_value = (is_key || is_bare_value) && !line.trim().is_empty() && !line.starts_with('#');
+        if is_value || line_has_credential(line) {
+            let key = key_of(line).filter(|_| !is_value && !text.contains("PRIVATE KEY"));
+            found.push(Finding { name: key.unwrap_or(path).to_owned(), number: index + 1, line });
+        }
+    }
+    found
+}
+
+/// Returns the name to which a line assigns one value. It is printed, so it must not be a value itself.
+fn key_of(line: &str) -> Option<&str> {
+    let (head, value) = line.split_once(['=', ':'])?;
+    let key =
+        head.trim_start_matches(['#', '-', ' ', '\t']).trim_start_matches("export ").trim_matches([' ', '"', '\'']);
+    let is_name = !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+    let is_single = !value.trim_start().starts_with(['[', '{', '=']) && !value.trim().is_empty();
+    (is_name && is_single && !is_random(key)).then_some(key)
 }
 
 fn line_has_credential(line: &str) -> bool {
@@ -218,7 +292,7 @@ mod tests {
             "machine a login b password c",
             "proxy_set_header Authorization \"Basic a\";",
         ] {
-            assert_eq!(find_line(&format!("a=1\n{text}")), Some(2), "{text}");
+            assert_eq!(find_in_site_file("a", &format!("a=1\n{text}"))[0].number, 2, "{text}");
         }
         for text in [
             "PASSWORD=",
@@ -229,7 +303,7 @@ mod tests {
             "proxy_pass http://web:80;",
             "ssl_certificate_key /etc/nginx/tls.key;",
         ] {
-            assert_eq!(find_line(text), None, "{text}");
+            assert!(find_in_site_file("a", text).is_empty(), "{text}");
         }
     }
 }

@@ -63,7 +63,7 @@ pub enum ArchiveError {
     /// A symbolic link points outside the app.
     /// The symbolic link at `path` points to `target`, which is outside the app.
     #[error(
-        "'{path}' is a symbolic link to {target:?}, outside the app; copy its target, or leave it out of `include`"
+        "'{path}' is a symbolic link to {target:?}, outside the app; copy its target, or leave it out with `exclude`"
     )]
     LinkOutside { path: String, target: String },
     /// The entry at this path is a hard link, which archives do not support.
@@ -172,11 +172,14 @@ pub enum ArchiveError {
     #[error("'{0}' changed while it was being packed; try again")]
     Changed(String),
     #[error(
-        "'{0}' is a git submodule that was never fetched; run `git submodule update --init --recursive`, or leave it out with `include`"
+        "'{0}' is a git submodule that was never fetched; run `git submodule update --init --recursive`, or leave it out with `exclude`"
     )]
     MissingSubmodule(String),
-    #[error("'{0}' is a Git LFS pointer, and not the file itself; run `git lfs pull`, or leave it out with `include`")]
+    #[error("'{0}' is a Git LFS pointer, and not the file itself; run `git lfs pull`, or leave it out with `exclude`")]
     LfsPointer(String),
+    /// Packing would leak a file, or give a wrong result. The message says what to write or to change.
+    #[error("{0}")]
+    Refused(String),
     /// The target directory already exists.
     #[error("{0} already exists")]
     Exists(PathBuf),

@@ -57,6 +57,8 @@ pub use pack::{
 pub use probe::{ProbeError, check_address, http_target};
 pub use read::{Inspection, Limits, inspect, peek};
 pub use sniff::sniff;
-pub use timetable::{CronError, CronSchedule, LocalZone, ScheduleError, UnknownTimeZone, cron_warnings, is_clock_set};
+pub use timetable::{
+    CronError, CronSchedule, LocalZone, ScheduleError, UnknownTimeZone, cron_mistake, cron_warning, is_clock_set,
+};
 pub use unpack::{Fingerprint, remove, repair, unpack, unpacked_size, verify, verify_except_images};
 pub use watch::workload_digest;

@@ -1,11 +1,16 @@
 //! Packs an app's directory into an archive.
 
+mod build_context;
 mod checkout;
 mod collect;
 mod compose;
 mod docker;
+mod ignored;
 mod images;
 mod largest;
+mod private;
+mod refusal;
+mod screen;
 mod size;
 mod warnings;
 
@@ -26,6 +31,8 @@ use longshore_wire::app::{
 };
 use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::version::DataMounts;
+use refusal::Findings;
+use screen::Screen;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -96,9 +103,11 @@ pub struct PackReport {
     pub omitted_images: BTreeSet<Digest>,
     /// Size of the archive in bytes.
     pub size: u64,
+    /// Whether the app has its name only from its directory.
+    pub is_named_after_dir: bool,
     /// Warnings to display to the user.
     pub warnings: Vec<String>,
-    /// Other messages for the user: when each scheduled flow would run.
+    /// Other messages for the user: when each scheduled flow would run, and what was left out.
     pub notes: Vec<String>,
     /// Where the project of each Compose flow keeps data.
     pub mounts: BTreeMap<String, DataMounts>,
@@ -161,11 +170,11 @@ impl<'a> Meter<'a> {
 ///
 /// The archive contains the paths listed in `include`, or by default all files, including hidden ones. It excludes
 /// `.git` at any depth, and packing's own output at the top level: `app.json`, `NAME.tar`, and names that start with
-/// [`TEMP_FILE_PREFIX`]. A Troy app also gets the libraries that it uses, and a Compose project its images. The output
+/// [`TEMP_FILE_PREFIX`], and what git ignores below a writable mount. A Troy app also gets the libraries that it uses, and a Compose project its images. The output
 /// depends only on file names, contents and executable bits.
 ///
 /// # Errors
-/// Fails if the directory is not an app, contains a special file or a link that points outside it, exceeds the default
+/// Fails if the directory is not an app, contains a private or special file or a link that points outside it, exceeds the default
 /// [`Limits`], or cannot be read.
 pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<PackReport, ArchiveError> {
     let cluster = Cluster { destination: &|| Ok(Destination::default()), images: &|_| Vec::new() };
@@ -195,19 +204,20 @@ pub fn pack_with_progress(
     let has_troy = app.runtime == TROY || app.flows.values().any(|flow| app.runtime_of(flow) == TROY);
     let mut warnings = Vec::new();
     let libraries = if has_troy { troy::add_flows(dir, &mut app, &mut warnings)? } else { Libraries::new() };
+    app.check_pitfalls()?;
     warnings.extend(app.warnings());
     warnings.extend(check_syntax(dir, &mut app)?);
-    let notes = app.describe_schedules(jiff::Timestamp::now().as_millisecond().unsigned_abs());
+    let mut notes = app.describe_schedules(jiff::Timestamp::now().as_millisecond().unsigned_abs());
     let limits = Limits::default();
 
-    let selection = Selection::new(dir, &name, &app.include)?;
+    let selection = Selection::new(dir, &name, &app)?;
     let mut session =
         Session { on_progress, cluster, app: &name, destination: OnceCell::new(), stored_images: OnceCell::new() };
-    let Projects { mut images, mounts, env_files, warnings: of_projects } =
-        compose::add_projects(&selection, &name, &mut app, &mut session)?;
+    let projects = compose::add_projects(&selection, &name, &mut app, &mut session)?;
+    let (mut files, findings) = collect_files(&selection, &mut app, &projects, session.on_progress)?;
+    notes.extend(findings.describe_left_out());
+    let Projects { mut images, mounts, warnings: of_projects, .. } = projects;
     warnings.extend(of_projects);
-    let mut files = selection.collect(&limits, session.on_progress)?;
-    checkout::check(&selection.root, &files)?;
     // `pack_images` needs the same feature level as a huge archive.
     let has_packed_images = app.flows.values().any(|flow| !flow.settings.packed_images.is_empty());
     let accepts_huge = || has_packed_images || session.destination().is_ok_and(|it| it.accepts_huge);
@@ -222,6 +232,7 @@ pub fn pack_with_progress(
     files.sort_by(|one, other| one.path.cmp(&other.path));
     app.set_watch_digests(&files)?;
     let sha256 = manifest::index_digest(&files);
+    let is_named_after_dir = options.name.is_none() && app.name.is_none();
     let AppToml { runtime, flows, requests, .. } = app;
     let fits_format_1 = |file: &FileEntry| file.link.is_none() && layout::fits_ustar(&file.path);
     let format = if files.iter().all(fits_format_1) { MANIFEST_FORMAT } else { LINKS_FORMAT };
@@ -242,8 +253,37 @@ pub fn pack_with_progress(
     }
     let meter = Meter::new(PackPhase::Writing, manifest.files.iter().map(layout::content_len).sum(), on_progress);
     let digest = write_archive(dir, (&libraries, &images), (&json, &manifest.files), meter, out)?;
-    warnings.extend(warnings::find(&selection, &manifest, &env_files));
-    Ok(PackReport { manifest, digest, omitted_images: images.omitted(), size, warnings, notes, mounts })
+    warnings.extend(warnings::find(&selection.root, &manifest, &findings.unused_private));
+    Ok(PackReport {
+        manifest,
+        digest,
+        omitted_images: images.omitted(),
+        size,
+        is_named_after_dir,
+        warnings,
+        notes,
+        mounts,
+    })
+}
+
+/// Hashes the files that were meant to ship, and adapts the flows to what was left out or is private.
+fn collect_files(
+    selection: &Selection,
+    app: &mut AppToml,
+    projects: &Projects,
+    on_progress: &mut dyn FnMut(PackProgress),
+) -> Result<(Vec<FileEntry>, Findings), ArchiveError> {
+    let mut screen = Screen::new(selection, app, projects);
+    let files = selection.collect(&Limits::default(), &mut screen, on_progress)?;
+    screen.verdict()?;
+    build_context::check(&projects.build_contexts, &projects.images, &screen)?;
+    checkout::check(&selection.root, &files)?;
+    let findings = screen.into_findings();
+    projects.keep_modes(app, &findings.private_files)?;
+    for watched in app.watch.values_mut() {
+        watched.retain(|path| !Path::new(path).ancestors().any(|it| findings.left_out.contains(it)));
+    }
+    Ok((files, findings))
 }
 
 pub(crate) fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
@@ -294,6 +334,9 @@ fn check_syntax(dir: &Path, app: &mut AppToml) -> Result<Vec<String>, ArchiveErr
             || flow.settings.schedule.as_ref().is_some_and(timetable::needs_extended_syntax)
         {
             flow.settings.syntax_level = SAFE_CHANGES;
+        }
+        if let Some(mistake) = findings.mistakes.into_iter().next() {
+            return Err(ArchiveError::Refused(mistake));
         }
         warnings.extend(findings.warnings);
     }
@@ -381,7 +424,7 @@ fn write_archive(
         } else if file.path.starts_with(crate::compose::IMAGES_DIR) && omitted.contains(&file.sha256) {
             out.get_mut().seek_relative(file.size.cast_signed()).map_err(write_error)?;
             meter.add(file.size);
-        } else if file.link.is_none() && !manifest::is_empty_marker(file) {
+        } else if layout::content_len(file) > 0 {
             let path = dir.join(&file.path);
             let file_error = |source| ArchiveError::io(path.display(), source);
             // Reading one extra byte is enough to detect that the file has grown.

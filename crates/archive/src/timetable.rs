@@ -3,7 +3,7 @@
 mod pitfalls;
 mod zones;
 
-pub use pitfalls::cron_warnings;
+pub use pitfalls::{cron_mistake, cron_warning};
 pub(crate) use zones::find_time_zone;
 pub use zones::{LocalZone, UnknownTimeZone};
 

@@ -122,8 +122,6 @@ fn suspicious_files_produce_warnings() {
         ("server.key", "key", 0o600, "looks private"),
         ("run", "#!/bin/sh\r\n", 0o755, "CRLF"),
         ("bin/helper", "\u{feff}#!/bin/sh\n", 0o755, "byte order mark"),
-        ("app.json", "{}", 0o644, "not packed"),
-        ("shop.tar", "an image", 0o644, "not packed"),
     ] {
         let project = Project::new();
         project.write(".env.example", "PIN=", 0o644);

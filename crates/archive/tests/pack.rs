@@ -48,9 +48,9 @@ fn packing_is_reproducible() {
     // Creation order, timestamps and permission bits other than the executable bit must not matter.
     fs::remove_file(other.path().join("greet.sh")).unwrap();
     write_script(&other.path().join("greet.sh"), 0o700);
-    fs::write(other.path().join("app.json"), "left over").unwrap();
+    fs::write(other.path().join("app.json"), "").unwrap();
     // Output of a previous and of a running `app pack .`.
-    fs::write(other.path().join("greeter.tar"), "an earlier archive").unwrap();
+    fs::write(other.path().join("greeter.tar"), pack_to_vec(one.path()).unwrap().1).unwrap();
     fs::write(other.path().join(format!("{}x", longshore_archive::TEMP_FILE_PREFIX)), "").unwrap();
     let (first, bytes) = pack_to_vec(one.path()).unwrap();
     let (second, again) = pack_to_vec(other.path()).unwrap();

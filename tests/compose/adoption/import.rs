@@ -141,12 +141,9 @@ fn a_site_that_cannot_be_imported_gets_an_error_and_nothing_else() {
         assert!(refused.stdout.is_empty() && stderr(&refused).contains("token"), "{refused:?}");
         assert_eq!(fleet.engine.shell("ls -A stack"), "app.toml\ncompose.yaml\ntill.ini");
     }
-    assert_applied(fleet.import(&["--where", "site=bonn", "--plain", "DB_PASSWORD"]), true, &["wrote sites/bonn"]);
-    assert_applied(
-        fleet.apply(&[], &["--dry-run"]),
-        true,
-        &["sites/bonn/compose.site.yaml:4 seems to hold a password"],
-    );
+    let imported = fleet.import(&["--where", "site=bonn", "--plain", "DB_PASSWORD"]);
+    assert_applied(imported, true, &["wrote sites/bonn", "DB_PASSWORD in plain"]);
+    assert_applied(fleet.apply(&[], &["--dry-run"]), true, &[]);
     fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
 }
 

@@ -1,9 +1,10 @@
-//! Warns about values in `app.toml` that are valid, but probably do not mean what their author expects.
+//! Finds values in `app.toml` that are valid, but do not mean what their author expects.
 
 use super::AppToml;
+use crate::ArchiveError;
 use crate::manifest::EXEC;
 use crate::template::{self, INPUT_NAMES};
-use crate::timetable::{CronSchedule, cron_warnings};
+use crate::timetable::{CronSchedule, cron_mistake, cron_warning};
 use longshore_wire::app::Flow;
 use longshore_wire::deployment::LOCAL_TIME_ZONE;
 use longshore_wire::health::Probe;
@@ -14,17 +15,31 @@ const LISTED_TICKS: usize = 3;
 const IMPLAUSIBLE_CPUS: u32 = 100;
 
 impl AppToml {
-    /// Returns the warnings about all flows and requests, each with its location.
+    /// Fails for a value with which a task would run, but not as it was meant to.
+    pub(crate) fn check_pitfalls(&self) -> Result<(), ArchiveError> {
+        let of_flows = self.flows.iter().filter_map(|(name, flow)| {
+            let (key, reason) = flow_mistakes(self.runtime_of(flow), flow).into_iter().next()?;
+            Some(self.file.error_in_flow(name, key, reason).to_string())
+        });
+        let of_requests = self.requests.iter().filter_map(|(name, request)| {
+            let word = request.entry.iter().find(|word| uses_inputs(word))?;
+            Some(format!("requests.{name}.entry: {word:?} is not a template; write the value itself"))
+        });
+        of_flows.chain(of_requests).next().map_or(Ok(()), |mistake| Err(ArchiveError::Refused(mistake)))
+    }
+
+    /// Returns the warnings about all flows, each with its location.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        for (name, flow) in &self.flows {
-            let locate = |(key, reason): (&str, String)| self.file.error_in_flow(name, key, &reason).to_string();
-            warnings.extend(flow_warnings(self.runtime_of(flow), flow).into_iter().map(locate));
-        }
-        for (name, request) in &self.requests {
-            if let Some(word) = request.entry.iter().find(|word| template::referenced_roots(word).is_some()) {
-                warnings
-                    .push(format!("requests.{name}.entry: {word:?} is used as written, because it is not a template"));
+        for (name, Flow { settings, reserve, .. }) in &self.flows {
+            let mut warn = |key, reason: String| warnings.push(self.file.error_in_flow(name, key, reason).to_string());
+            for (key, millicores) in [("reserve", reserve.cpu), ("limits", settings.limits.cpu.unwrap_or(0))] {
+                if let count @ IMPLAUSIBLE_CPUS.. = millicores / 1000 {
+                    warn(key, format!("`cpu` is {count} whole CPUs, not MHz; half a CPU is 0.5 or \"500m\""));
+                }
+            }
+            if let Some(warning) = settings.schedule.as_ref().and_then(|schedule| cron_warning(&schedule.cron)) {
+                warn("schedule", warning);
             }
         }
         warnings
@@ -46,24 +61,24 @@ impl AppToml {
     }
 }
 
-/// Returns the warnings about a flow, each with the key that it concerns.
-fn flow_warnings(runtime: &str, Flow { settings, args, reserve, .. }: &Flow) -> Vec<(&'static str, String)> {
-    let mut warnings = Vec::new();
-    let mut literal_words = settings.entry.iter().skip(usize::from(runtime == EXEC));
-    if let Some(word) = literal_words.find(|word| template::referenced_roots(word).is_some()) {
-        let reason = "is passed as written, because arguments are not templates; set a variable in `env` instead";
-        warnings.push(("entry", format!("{word:?} {reason}")));
+/// Whether a text would use a worker's inputs as a template. Other braces are meant for the program.
+fn uses_inputs(text: &str) -> bool {
+    template::referenced_roots(text).is_some_and(|roots| INPUT_NAMES.iter().any(|name| roots.contains(*name)))
+}
+
+/// Returns the mistakes in a flow, each with the key that it concerns.
+fn flow_mistakes(runtime: &str, Flow { settings, args, .. }: &Flow) -> Vec<(&'static str, String)> {
+    let mut mistakes = Vec::new();
+    let reason = "would be passed as written, because arguments are not templates; set a variable in `env` instead";
+    if let Some(word) = settings.entry.iter().skip(usize::from(runtime == EXEC)).find(|word| uses_inputs(word)) {
+        mistakes.push(("entry", format!("{word:?} {reason}")));
     }
-    let uses_inputs = |text: &str| {
-        template::referenced_roots(text).is_some_and(|roots| INPUT_NAMES.iter().any(|name| roots.contains(*name)))
-    };
     for (name, _) in args.iter().filter(|(_, default)| default.as_str().is_some_and(uses_inputs)) {
-        let reason = "is passed as written, because arguments are not templates; set a variable in `env` instead";
-        warnings.push(("args", format!("the default of '{name}' {reason}")));
+        mistakes.push(("args", format!("the default of '{name}' {reason}")));
     }
     for (key, value) in [("image", &settings.image), ("user", &settings.user)] {
         if value.as_deref().is_some_and(uses_inputs) {
-            warnings.push((key, "the value is used as written, because it is not a template".to_owned()));
+            mistakes.push((key, "this key is not a template; write the value itself".to_owned()));
         }
     }
     let is_defined = |name: &&str| {
@@ -78,28 +93,22 @@ fn flow_warnings(runtime: &str, Flow { settings, args, reserve, .. }: &Flow) -> 
             words.iter().take_while(|word| !is_script_option(word)).flat_map(|word| shell_variables(word));
         if let Some(name) = variables.find(is_defined) {
             let reason = "is not expanded, because no shell runs the command; use [\"/bin/sh\", \"-c\", \"exec …\"]";
-            warnings.push((key, format!("${name} {reason}")));
+            mistakes.push((key, format!("${name} {reason}")));
         }
     }
     // A lower-case name is more likely meant for the program, like `$host` in a log format.
     let is_conventional = |name: &str| name.len() > 1 && !name.contains(|letter: char| letter.is_ascii_lowercase());
     for (variable, value) in &settings.env {
         if let Some(name) = shell_variables(value).find(|name| is_defined(name) || is_conventional(name)) {
-            warnings.push(("env", format!(
+            mistakes.push(("env", format!(
                 "${name} in {variable} is not expanded; write the whole value, or use an input such as {{{{ dirs.app }}}}. \
                  If you mean a dollar sign, write {{{{ '$' }}}}"
             )));
         }
     }
-    for (key, millicores) in [("reserve", reserve.cpu), ("limits", settings.limits.cpu.unwrap_or(0))] {
-        if let count @ IMPLAUSIBLE_CPUS.. = millicores / 1000 {
-            warnings.push((key, format!("`cpu` is {count} whole CPUs, not MHz; half a CPU is 0.5 or \"500m\"")));
-        }
-    }
-    if let Some(schedule) = &settings.schedule {
-        warnings.extend(cron_warnings(&schedule.cron).into_iter().map(|warning| ("schedule", warning)));
-    }
-    warnings
+    let of_schedule = settings.schedule.as_ref().and_then(|schedule| cron_mistake(&schedule.cron));
+    mistakes.extend(of_schedule.map(|mistake| ("schedule", mistake)));
+    mistakes
 }
 
 /// Whether a word is an option such as `-c` or `-ec`, after which a shell takes its script.
@@ -127,11 +136,11 @@ mod tests {
     }
 
     #[test]
-    fn likely_mistake_gets_a_warning() {
+    fn a_mistake_is_refused() {
         for (lines, expected) in [
             (
                 "entry = ['x', '--site={{ labels.site }}']",
-                "flows.main.entry: \"--site={{ labels.site }}\" is passed as written",
+                "flows.main.entry: \"--site={{ labels.site }}\" would be passed as written",
             ),
             ("entry = ['x', '$LONGSHORE_CONFIG/a.conf']", "$LONGSHORE_CONFIG is not expanded"),
             ("entry = ['x']\nenv.PATH = '/opt/bin:$PATH'", "$PATH in PATH is not expanded"),
@@ -139,21 +148,21 @@ mod tests {
             ("entry = ['x']\nargs.url = 'mqtt://{{ labels.broker }}'", "the default of 'url'"),
             ("entry = ['x']\n[requests.a]\nentry = ['x', '{{ node.name }}']", "requests.a.entry"),
             ("entry = ['x']\nschedule.cron = '30 2 * * * *'", "is seconds"),
-            ("entry = ['x']\nreserve.cpu = 500", "500 whole CPUs"),
         ] {
-            let warnings = app(lines).warnings();
-            assert!(warnings.len() == 1 && warnings[0].contains(expected), "{lines}: {warnings:?}");
+            let error = app(lines).check_pitfalls().unwrap_err().to_string();
+            assert!(error.contains(expected), "{lines}: {error}");
         }
+        assert!(app("entry = ['x']\nreserve.cpu = 500").warnings().concat().contains("500 whole CPUs"));
     }
 
     #[test]
-    fn text_for_other_programs_gets_no_warning() {
+    fn text_for_other_programs_is_accepted() {
         for lines in [
             "entry = ['{{ node.arch }}/x', '{{.Id}}']",
             "entry = ['/bin/sh', '-ec', 'exec x $LONGSHORE_CONFIG']",
             "entry = ['x']\nenv.FORMAT = '$host costs $5'\nenv.LITERAL = \"{{ '$' }}PATH\"",
         ] {
-            assert_eq!(app(lines).warnings(), [""; 0], "{lines}");
+            app(lines).check_pitfalls().unwrap();
         }
     }
 

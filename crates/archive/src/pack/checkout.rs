@@ -21,7 +21,7 @@ pub(super) fn check(root: &Path, files: &[FileEntry]) -> Result<(), ArchiveError
             {
                 return Err(ArchiveError::MissingSubmodule(dir.to_owned()));
             }
-        } else if LFS_POINTER_BYTES.contains(&file.size) && is_pointer(&path) && !is_meant_as_pointer(&path) {
+        } else if lacks_lfs_content(&path, file.size) {
             return Err(ArchiveError::LfsPointer(file.path.clone()));
         }
     }
@@ -58,6 +58,10 @@ fn is_submodule(dir: &Path) -> bool {
             value("path").is_some_and(|path| repository.join(path) == dir) && value("update") != Some("none")
         })
     })
+}
+
+pub(super) fn lacks_lfs_content(path: &Path, size: u64) -> bool {
+    LFS_POINTER_BYTES.contains(&size) && is_pointer(path) && !is_meant_as_pointer(path)
 }
 
 fn is_pointer(path: &Path) -> bool {

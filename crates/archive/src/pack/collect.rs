@@ -1,13 +1,15 @@
 //! Walks an app's directory and hashes the files to pack.
 
+use super::private::Sample;
+use super::screen::Screen;
 use super::{Meter, PackPhase, PackProgress, TEMP_FILE_PREFIX, largest};
-use crate::app_toml::APP_TOML;
+use crate::app_toml::{APP_TOML, AppToml};
 use crate::manifest::{EMPTY_DIR_MARKER, entry};
-use crate::{ArchiveError, Limits, link, path};
+use crate::{ArchiveError, Limits, link, manifest, path};
 use longshore_wire::app::{FileEntry, MANIFEST_NAME};
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read as _};
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 
@@ -34,8 +36,8 @@ struct Listed {
 enum Kind {
     File,
     Link,
-    /// The placeholder for an empty directory.
-    EmptyMarker,
+    /// The placeholder for an empty directory, or for a mounted file that is excluded.
+    Empty,
 }
 
 /// Selects the files of an app's directory that are packed.
@@ -43,26 +45,61 @@ pub(super) struct Selection {
     /// The canonical path of the directory.
     pub(super) root: PathBuf,
     /// Paths relative to `root`; empty to include everything.
-    pub(super) include: Vec<PathBuf>,
+    include: Vec<PathBuf>,
+    exclude: Vec<PathBuf>,
     /// Top-level file names reserved for packing's own output.
-    pub(super) reserved: [String; 2],
+    reserved: [String; 2],
 }
 
 impl Selection {
-    pub(super) fn new(dir: &Path, app: &str, include: &[String]) -> Result<Self, ArchiveError> {
+    pub(super) fn new(dir: &Path, name: &str, app: &AppToml) -> Result<Self, ArchiveError> {
         let root = dir.canonicalize().map_err(|error| ArchiveError::io(dir.display(), error))?;
-        let include: Vec<PathBuf> = include.iter().map(|path| without_dots(path.as_ref())).collect();
+        let [include, exclude] =
+            [&app.include, &app.exclude].map(|paths| Vec::from_iter(paths.iter().map(|it| without_dots(it.as_ref()))));
+        let is_outside = |path: &&PathBuf| !path.components().all(|part| matches!(part, Component::Normal(_)));
+        if let Some(path) = include.iter().chain(&exclude).find(is_outside) {
+            return Err(ArchiveError::Refused(format!(
+                "'{}' in {APP_TOML} is outside the app; write a path relative to the app's directory, without '..'",
+                path.display()
+            )));
+        }
+        // An excluded path need not exist, so a pattern would silently match nothing.
+        if let Some(path) = app.exclude.iter().find(|path| path.contains(['*', '?', '\\'])) {
+            let reason = "write each path in full, with '/' and without wildcards";
+            return Err(ArchiveError::Refused(format!("cannot exclude '{path}'; {reason}")));
+        }
         for path in include.iter().map(|path| dir.join(path)) {
             fs::metadata(&path)
                 .map_err(|error| ArchiveError::io(format!("include in {APP_TOML}: {}", path.display()), error))?;
         }
-        Ok(Self { root, include, reserved: [MANIFEST_NAME.to_owned(), format!("{app}.tar")] })
+        let selection = Self { root, include, exclude, reserved: [MANIFEST_NAME.to_owned(), format!("{name}.tar")] };
+        selection.reserved.iter().try_for_each(|name| selection.check_reserved(name))?;
+        Ok(selection)
     }
 
-    /// Whether `include` selects this path, something below it, or one of its ancestors.
+    /// Fails if a file that is not packing's own output has this reserved name.
+    fn check_reserved(&self, name: &str) -> Result<(), ArchiveError> {
+        let limits = Limits::default();
+        let head = super::warnings::read_head(&self.root.join(name), limits.max_manifest_bytes);
+        let is_output =
+            head.is_empty() || head.starts_with(MANIFEST_NAME.as_bytes()) || manifest::parse(&head, &limits).is_ok();
+        if is_output || !self.includes(name.as_ref()) {
+            return Ok(());
+        }
+        Err(ArchiveError::Refused(format!(
+            "'{name}' cannot be packed, because Longshore reserves that name; rename the file, move it into a \
+             subdirectory, or list it in `exclude` in {APP_TOML}"
+        )))
+    }
+
+    /// Whether `include` selects this path, something below it, or one of its ancestors, and `exclude` does not.
     pub(super) fn includes(&self, path: &Path) -> bool {
-        self.include.is_empty()
-            || self.include.iter().any(|included| included.starts_with(path) || path.starts_with(included))
+        let selects = |included: &PathBuf| included.starts_with(path) || path.starts_with(included);
+        (self.include.is_empty() || self.include.iter().any(selects)) && !self.excludes(path)
+    }
+
+    pub(super) fn excludes(&self, path: &Path) -> bool {
+        self.exclude.iter().any(|excluded| path.starts_with(excluded))
     }
 
     /// Returns the manifest entries of the selected files, in no particular order. Checks the limits before it reads any
@@ -70,11 +107,12 @@ impl Selection {
     pub(super) fn collect(
         &self,
         limits: &Limits,
+        screen: &mut Screen<'_>,
         on_progress: &mut dyn FnMut(PackProgress),
     ) -> Result<Vec<FileEntry>, ArchiveError> {
         let mut listed = Vec::new();
         let max_listed = limits.max_files.saturating_mul(LISTING_LIMIT_FACTOR);
-        self.list("", max_listed, &mut listed, &mut Meter::new(PackPhase::Listing, 0, on_progress))?;
+        self.list("", max_listed, (&mut listed, screen), &mut Meter::new(PackPhase::Listing, 0, on_progress))?;
         if listed.len() as u64 > limits.max_files {
             let at_least = if listed.len() as u64 >= max_listed { "at least " } else { "" };
             return Err(ArchiveError::AppTooLarge {
@@ -86,9 +124,9 @@ impl Selection {
         let mut files = Vec::with_capacity(listed.len());
         for Listed { path, kind } in listed {
             files.push(match kind {
-                Kind::File => file_entry(&self.root.join(&path), path, &mut meter)?,
+                Kind::File => file_entry(&self.root.join(&path), path, screen, &mut meter)?,
                 Kind::Link => self.link_entry(&path)?,
-                Kind::EmptyMarker => entry(&path, b""),
+                Kind::Empty => entry(&path, b""),
             });
         }
         Ok(files)
@@ -99,10 +137,11 @@ impl Selection {
         &self,
         prefix: &str,
         max_listed: u64,
-        listed: &mut Vec<Listed>,
+        (listed, screen): (&mut Vec<Listed>, &mut Screen<'_>),
         meter: &mut Meter<'_>,
     ) -> Result<(), ArchiveError> {
         let dir = self.root.join(prefix);
+        screen.enter(prefix)?;
         let initial_len = listed.len();
         let read_error = |source| ArchiveError::io(dir.display(), source);
         for dir_entry in fs::read_dir(&dir).map_err(read_error)? {
@@ -114,14 +153,24 @@ impl Selection {
             let display_path = format!("{prefix}{}", name.display());
             let is_reserved = self.reserved.contains(&display_path)
                 || name.as_encoded_bytes().starts_with(TEMP_FILE_PREFIX.as_bytes());
-            if is_metadata(&name) || is_reserved || !self.includes(display_path.as_ref()) {
+            let (relative, file_type) = (Path::new(&display_path), dir_entry.file_type().map_err(read_error)?);
+            // Docker would create a directory in the place of a missing file.
+            if file_type.is_file() && self.excludes(relative) && screen.is_writable_mount(relative) {
+                listed.push(Listed { path: display_path, kind: Kind::Empty });
+                continue;
+            }
+            if is_metadata(&name)
+                || is_reserved
+                || !self.includes(relative)
+                || !screen.admits(relative, file_type.is_dir())
+            {
                 continue;
             }
             path::check(&[prefix.as_bytes(), name.as_encoded_bytes()].concat())?;
             let path = display_path;
-            let kind = match dir_entry.file_type().map_err(read_error)? {
+            let kind = match file_type {
                 kind if kind.is_dir() => {
-                    self.list(&format!("{path}/"), max_listed, listed, meter)?;
+                    self.list(&format!("{path}/"), max_listed, (listed, screen), meter)?;
                     continue;
                 }
                 kind if kind.is_file() || (kind.is_symlink() && self.is_venv_interpreter(&path)) => Kind::File,
@@ -132,7 +181,7 @@ impl Selection {
             meter.add(1);
         }
         if listed.len() == initial_len && !prefix.is_empty() {
-            listed.push(Listed { path: format!("{prefix}{EMPTY_DIR_MARKER}"), kind: Kind::EmptyMarker });
+            listed.push(Listed { path: format!("{prefix}{EMPTY_DIR_MARKER}"), kind: Kind::Empty });
         }
         Ok(())
     }
@@ -205,11 +254,18 @@ fn describe_special_file(kind: fs::FileType) -> &'static str {
 }
 
 /// Hashes the file at `path`, and returns its manifest entry.
-fn file_entry(path: &Path, archive_path: String, meter: &mut Meter<'_>) -> Result<FileEntry, ArchiveError> {
+fn file_entry(
+    path: &Path,
+    archive_path: String,
+    screen: &mut Screen<'_>,
+    meter: &mut Meter<'_>,
+) -> Result<FileEntry, ArchiveError> {
     let read_error = |source| ArchiveError::io(path.display(), source);
     let file = File::open(path).map_err(read_error)?;
-    let executable = file.metadata().map_err(read_error)?.permissions().mode() & 0o111 != 0;
-    let (sha256, size) = meter.copy(file, &mut io::sink()).map_err(read_error)?;
+    let sample = Sample::read(archive_path.as_ref(), &file).map_err(read_error)?;
+    screen.check(&sample);
+    let executable = sample.metadata.permissions().mode() & 0o111 != 0;
+    let (sha256, size) = meter.copy(sample.head.as_slice().chain(file), &mut io::sink()).map_err(read_error)?;
     Ok(FileEntry { path: archive_path, size, sha256, executable, link: None })
 }
 

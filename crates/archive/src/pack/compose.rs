@@ -1,5 +1,6 @@
 //! Checks an app's Compose projects, and packs their images. Only `build` and `pack_images` need a Docker engine.
 
+mod binds;
 mod data;
 mod error;
 mod files;
@@ -13,7 +14,9 @@ use super::collect::Selection;
 use super::images::Images;
 use crate::app_toml::AppToml;
 use crate::compose::{self, Compose, ComposeError, Config, entries, items};
+use crate::site::SITE_FILE;
 use crate::{ArchiveError, registry, watch};
+use binds::Bind;
 use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::version::DataMounts;
@@ -34,8 +37,11 @@ pub(super) struct Projects {
     pub(super) images: Images,
     /// By flow.
     pub(super) mounts: BTreeMap<String, DataMounts>,
-    /// The archive paths of the files from which the projects read variables.
-    pub(super) env_files: Vec<String>,
+    /// By flow, with those of its sites.
+    binds: BTreeMap<String, BTreeSet<Bind>>,
+    /// The packed paths that the projects and their sites refer to.
+    pub(super) paths: BTreeSet<PathBuf>,
+    pub(super) build_contexts: BTreeSet<PathBuf>,
     pub(super) warnings: Vec<String>,
 }
 
@@ -67,11 +73,11 @@ pub(super) fn add_projects(
         paths.extend(sites.paths.iter().filter(|path| selection.root.join(path).exists()).cloned());
         warnings
             .extend(sites.warnings().chain(project.grace_period_warnings(&project)).chain(project.login_warnings()));
-        warnings.extend(project.ignored_seed_warning().into_iter().chain(project.private_file_warning()));
         projects.mounts.insert(name.clone(), project.data_mounts());
-        projects
-            .env_files
-            .extend(project.env_files().chain([".env"]).filter_map(|file| project.archive_path(file).ok()));
+        projects.binds.insert(name.clone(), &project.binds() | &sites.binds);
+        projects.paths.extend(paths.iter().chain(&sites.paths).map(PathBuf::from));
+        projects.paths.extend(pattern.iter().map(|_| PathBuf::from(SITE_FILE)));
+        projects.build_contexts.extend(project.build_contexts());
         let mut wanted = Vec::new();
         if let Some(selected) = selected {
             wanted = project.pull(selected, &sites, session, &mut warnings).map_err(failed)?;
@@ -79,7 +85,7 @@ pub(super) fn add_projects(
         }
         wanted.extend(project.build(&mut warnings).map_err(failed)?);
         projects.warnings.extend(warnings.iter().map(|warning| format!("flow '{name}': {warning}")));
-        let default_timeout = project.default_stop_timeout();
+        let default_timeout = project.default_stop_timeout().max(sites.stop_timeout);
         for image in wanted {
             image.add_to(&mut projects.images, name, session).map_err(failed)?;
             super::size::check(&[], &projects.images)?;
@@ -237,7 +243,7 @@ impl<'a> Project<'a> {
             return Err(ProjectError::PathOfOneSite(path.clone()));
         }
         // A writable bind that is left out starts empty, as if it did not exist here.
-        paths.retain(|path| self.is_packed(path.as_ref()) || !self.is_data_dir(path));
+        paths.retain(|path| self.is_packed(path.as_ref()) || !self.starts_empty(path));
         match paths.iter().find(|path| !self.is_packed(path.as_ref())) {
             Some(path) => Err(ProjectError::PathNotPacked(path.clone())),
             None => Ok(paths),
@@ -269,9 +275,9 @@ impl<'a> Project<'a> {
         DEFAULT_STOP_TIMEOUT.saturating_add(longest.unwrap_or_default())
     }
 
-    /// Warns of the grace periods that the flow's timeout cuts short. That timeout comes from the `app`'s own project.
+    /// Warns of the grace periods that the flow's own `stop.timeout` cuts short.
     fn grace_period_warnings(&self, app: &Self) -> impl Iterator<Item = String> {
-        let timeout = self.settings.stop_timeout_ms.map_or_else(|| app.default_stop_timeout(), Duration::from_millis);
+        let timeout = self.settings.stop_timeout_ms.map_or(Duration::MAX, Duration::from_millis);
         let of_app = Vec::from_iter(self.site.iter().flat_map(|_| app.grace_periods()).map(|(_, grace)| grace));
         self.grace_periods().filter(move |(_, grace)| *grace > timeout && !of_app.contains(grace)).map(move |(name, grace)| {
             let [grace, timeout] = [grace, timeout].map(humantime::format_duration);

@@ -62,6 +62,8 @@ pub(crate) fn check_names(
 pub(crate) struct Findings {
     /// Whether workers before level 9 may fail to render a template, or render it differently.
     pub(crate) needs_extended_syntax: bool,
+    /// What would render without an error, but wrongly. Only packing refuses it.
+    pub(crate) mistakes: Vec<String>,
     pub(crate) warnings: Vec<String>,
 }
 
@@ -97,8 +99,7 @@ pub(crate) fn check_templates(
             .with_timeout(CHECK_TIMEOUT, move |engine| check_template(engine, &owned_source, context, secrets_ban))?;
         let program = engine.compile(source)?;
         findings.needs_extended_syntax |= program.needs_extended_syntax(&defaults);
-        let mut warn =
-            |line, reason| findings.warnings.push(templates.with_location(template, RenderError { line, reason }).0);
+        let locate = |line, reason| templates.with_location(template, RenderError { line, reason }).0;
         // The dry run has not reached these names, but other inputs may.
         let unknown_filters = program.filters().map(|(_, name)| name).filter(|name| !engine.has_filter(name));
         let unknown_tests = program.tests().filter(|name| !engine.has_test(name));
@@ -106,18 +107,17 @@ pub(crate) fn check_templates(
         for name in unknown_filters.chain(unknown_tests).chain(unknown_methods).collect::<BTreeSet<_>>() {
             let reason =
                 format!("'{name}' is not a known filter, test or method; rendering fails on a worker that reaches it");
-            warn(Some(line_of_reference(source, name)), reason);
+            findings.warnings.push(locate(Some(line_of_reference(source, name)), reason));
         }
         for name in ["loop.previtem", "loop.nextitem"].into_iter().filter(|name| source.contains(name)) {
-            warn(
-                Some(line_of_reference(source, name)),
-                format!("{name} is always undefined; index the list with loop.index0"),
-            );
+            let reason = format!("{name} is always undefined; index the list with loop.index0");
+            findings.mistakes.push(locate(Some(line_of_reference(source, name)), reason));
         }
         let is_script =
             source.starts_with("#!") || matches!(template, Template::File { name, .. } if name.ends_with(".sh"));
         if is_script && let Some((line, _)) = program.filters().find(|(_, name)| *name == "quote") {
-            warn(line, "`quote` adds double quotes, in which a shell expands $ and `; use `shellquote`".to_owned());
+            let reason = "`quote` adds double quotes, in which a shell expands $ and `; use `shellquote`";
+            findings.mistakes.push(locate(line, reason.to_owned()));
         }
         Ok(())
     })?;

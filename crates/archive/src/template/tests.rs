@@ -266,12 +266,14 @@ fn only_flows_that_older_workers_would_misread_need_level_9() {
 }
 
 #[test]
-fn packing_warns_about_unreached_errors_and_quote_in_scripts() {
+fn packing_warns_about_unreached_errors_and_refuses_what_renders_wrongly() {
+    let pack = |template| pack_report("entry = ['x86_64/run']\nfiles.a = 'a.j2'", template);
+    let warnings = pack("\n{% if labels.a == 'x' %}{{ 1 | to_yaml }}{% endif %}").unwrap().warnings;
+    assert!(warnings.concat().starts_with("a.j2:2: 'to_yaml' is not a known filter"), "{warnings:?}");
     for (template, expected) in [
-        ("\n{% if labels.a == 'x' %}{{ 1 | to_yaml }}{% endif %}", "a.j2:2: 'to_yaml' is not a known filter"),
         ("#!/bin/sh\necho {{ labels.a | quote }}", "a.j2:2: `quote` adds double quotes"),
+        ("{% for a in [1] %}{{ loop.previtem is defined }}{% endfor %}", "a.j2:1: loop.previtem is always undefined"),
     ] {
-        let warnings = pack_report("entry = ['x86_64/run']\nfiles.a = 'a.j2'", template).unwrap().warnings;
-        assert!(warnings.concat().starts_with(expected), "{warnings:?}");
+        assert!(pack(template).unwrap_err().starts_with(expected), "{template}");
     }
 }

@@ -4,6 +4,7 @@ use super::collect::Site;
 use super::site::{Form, SiteFiles, UNUSED_VALUE, variable_of};
 use anyhow::{Context as _, ensure};
 use longshore_archive::AppDir;
+use longshore_archive::credential::{find_in_site_file, readable_text};
 use longshore_wire::settings::FilePermissions;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -48,6 +49,12 @@ impl AppToml {
         }
         if !files.files.is_empty() {
             new.include(site.dir.split('/').next().unwrap_or_default())?;
+        }
+        // What has not become a secret is meant for all sites, but packing would take it for a mistake.
+        for (path, file) in files.files.iter().filter(|(_, file)| !file.content.is_empty()) {
+            for found in find_in_site_file(&format!("{}/{path}", site.dir), &readable_text(&file.content)) {
+                new.append(&["plain"], &found.name)?;
+            }
         }
         for (path, permissions) in &files.permissions {
             new.set(&["flows", flow, "permissions", &format!("{}/{path}", site.dir)], describe(permissions))?;

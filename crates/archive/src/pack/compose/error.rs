@@ -22,7 +22,7 @@ pub enum ProjectError {
     Provider(String),
     #[error("'{0}' is outside the app's directory; move it inside, or use an absolute path on the workers")]
     PathOutside(String),
-    #[error("the project uses '{0}', which is not packed; add it to `include`")]
+    #[error("the project uses '{0}', which is not packed; add it to `include`, or take it out of `exclude`")]
     PathNotPacked(String),
     #[error(
         "the project uses '{0}', which only that site gets; a site's file replaces the app's file at the same path, so use that path"

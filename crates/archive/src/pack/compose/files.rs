@@ -2,9 +2,6 @@
 
 use super::{Project, ProjectError};
 use crate::compose::{entries, items};
-use std::collections::BTreeSet;
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 impl Project<'_> {
@@ -45,33 +42,6 @@ impl Project<'_> {
             }
         }
         Ok(())
-    }
-
-    /// An archive keeps no modes, as git keeps none, and programs refuse a key that others can read.
-    pub(super) fn private_file_warning(&self) -> Option<String> {
-        let mut unchecked = Vec::from_iter(self.mounted_paths());
-        let mut private = BTreeSet::new();
-        while let Some(path) = unchecked.pop() {
-            let (file, name) = (self.selection.root.join(&path), path.display().to_string());
-            let Ok(metadata) = file.symlink_metadata() else { continue };
-            if !self.selection.includes(&path)
-                || path.ends_with(".git")
-                || self.settings.permissions.contains_key(&name)
-            {
-                continue;
-            }
-            if metadata.is_dir() {
-                unchecked
-                    .extend(fs::read_dir(file).into_iter().flatten().flatten().map(|it| path.join(it.file_name())));
-            } else if metadata.permissions().mode() & 0o044 == 0 && metadata.len() > 0 {
-                private.insert(name);
-            }
-        }
-        let first = private.first()?;
-        let others = if private.len() > 1 { format!(" and {} more", private.len() - 1) } else { String::new() };
-        Some(format!(
-            "only the owner can read '{first}'{others}, but every user in a container will; to keep a file private, add permissions.\"{first}\" = {{ mode = \"600\", owner = \"UID\" }} to app.toml"
-        ))
     }
 
     fn mounted_paths(&self) -> impl Iterator<Item = PathBuf> {

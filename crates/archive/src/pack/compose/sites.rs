@@ -1,5 +1,6 @@
 //! Checks the project that each site directory makes of the app.
 
+use super::binds::Bind;
 use super::{Project, interpolate};
 use crate::Dotenv;
 use crate::app_toml::PackImages;
@@ -11,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::time::Duration;
 use std::{fs, io, thread};
 
 /// Each site costs two or three runs of Compose, of about 0.1 s each. More sites than this are checked in groups.
@@ -28,6 +30,9 @@ const WORKER_PREFIX: &str = "LONGSHORE_";
 pub(super) struct Sites {
     /// The archive paths that their projects refer to.
     pub(super) paths: BTreeSet<String>,
+    pub(super) binds: BTreeSet<Bind>,
+    /// The longest default `stop.timeout` of their projects.
+    pub(super) stop_timeout: Duration,
     /// The names of their services.
     pub(super) services: BTreeSet<String>,
     /// What to pull for `pack_images`, by `DIR/SERVICE`.
@@ -55,6 +60,8 @@ impl Sites {
 
     fn merge(&mut self, other: Self) {
         self.paths.extend(other.paths);
+        self.binds.extend(other.binds);
+        self.stop_timeout = self.stop_timeout.max(other.stop_timeout);
         self.services.extend(other.services);
         self.images.extend(other.images);
         other.warnings.into_iter().for_each(|(text, dirs)| self.warnings.entry(text).or_default().extend(dirs));
@@ -91,8 +98,9 @@ impl Project<'_> {
             grouped.retain(|dir| self.root.join(dir).join(SITE_FILE).is_file());
             // One site's file may also fail only because of another's.
             let groups = Vec::from_iter(grouped.chunks(SITES_PER_GROUP));
-            let failed = in_parallel(&groups, |group| Ok(self.check_group(group).map_or(*group, |()| &[])))?;
-            single.extend(failed.into_iter().flatten());
+            for checked in in_parallel(&groups, |group| Ok(self.check_group(group).map_err(|_| *group)))? {
+                checked.map_or_else(|group| single.extend(group), |group| sites.merge(group));
+            }
             let note = format!(
                 "with more than {MAX_SINGLE_SITES} site directories, packing checks their {SITE_FILE} in groups, and only each site's worker checks its other files and its variables"
             );
@@ -134,11 +142,12 @@ impl Project<'_> {
     }
 
     /// Checks the Compose files of several sites, merged into one project.
-    fn check_group(&self, dirs: &[&str]) -> Result<(), String> {
+    fn check_group(&self, dirs: &[&str]) -> Result<Sites, String> {
         let mut files = compose::explicit_files(&self.root, &self.settings.compose);
         files.extend(dirs.iter().map(|dir| format!("{dir}/{SITE_FILE}")));
         let merged = Self { files, ..self.clone() }.with_model()?;
-        merged.check_builds(self).and_then(|()| merged.check_samples()).map(drop)
+        merged.check_builds(self).and_then(|()| merged.check_samples())?;
+        Ok(Sites { binds: merged.binds(), stop_timeout: merged.default_stop_timeout(), ..Sites::default() })
     }
 
     /// Checks one site in a temporary view of the app. `text` replaces its Compose file.
@@ -162,6 +171,8 @@ impl Project<'_> {
             let pulled = images.map(|selected| site.services_to_pull(selected)).transpose()?.unwrap_or_default();
             Ok(Sites {
                 paths,
+                binds: site.binds(),
+                stop_timeout: site.default_stop_timeout(),
                 services: entries(&site.model["services"]).map(|(name, _)| name.clone()).collect(),
                 images: entries(&pulled).map(|(name, it)| (format!("{dir}/{name}"), it.clone())).collect(),
                 warnings: warnings.map(|warning| (warning, vec![dir.to_owned()])).collect(),
