@@ -197,25 +197,17 @@ fn the_loss_of_an_adopted_tasks_data_is_reported() {
 }
 
 #[test]
-fn a_task_with_a_lease_starts_the_version_of_the_snapshot_only_if_it_has_no_data() {
+fn a_task_with_a_lease_starts_again_with_the_version_that_it_ran() {
     let mut fleet = start(1);
-    let script = SERVICE_SCRIPT.replace("exec sleep", "[ $LONGSHORE_INSTANCE = db ] && touch $HOME/rows\nexec sleep");
-    let deploy = |fleet: &Fleet| fleet.run(&format!("app deploy {}", fleet.write_app("db", &script, "").display()), 0);
-    deploy(&fleet);
-    for name in ["db", "web"] {
-        fleet.run(&format!("flow start db --name {name} --on 1 --min-ready 1s --wait"), 0);
-    }
+    let file = "[flows.db]\napp = 'till'\non = 1\nrollout = { min_ready = '1s' }\n";
+    fleet.apply(file, "", 0);
     fleet.save_snapshot();
-    deploy(&fleet);
-    for name in ["db", "web"] {
-        fleet.run(&format!("flow upgrade {name}"), 0);
-    }
+    fleet.deploy("till", "");
+    fleet.apply(file, "", 0);
     fleet.restore();
 
-    fleet.expect_starts("web-w1", &["1", "2", "1"]);
-    let is_refused = |task: &serde_json::Value| task["reason"].to_string().contains("version 2 has run on its data");
-    wait_task(&fleet.cli, "db", "w1", |task| is_refused(task) || fleet.starts("db-w1").len() > 2);
-    assert_eq!(fleet.starts("db-w1"), ["1", "2"]);
-    fleet.apply("[flows.db]\napp = 'db'\non = 1\n", "--min-ready 1s", 0);
-    assert_eq!(fleet.starts("db-w1"), ["1", "2", &fleet.instance("db")["version"].to_string()]);
+    fleet.expect_starts("db-w1", &["1", "2", "2"]);
+    fleet.wait_status(&["the newer version 2 has run on its data"]);
+    fleet.apply(file, "", 0);
+    assert_eq!(fleet.starts("db-w1"), ["1", "2", "2", &fleet.instance("db")["version"].to_string()]);
 }
