@@ -18,7 +18,7 @@ requests! {
         /// The names or ids of the workers to admit.
         #[serde(default)]
         pub nodes: Vec<String>,
-        /// Whether to admit every waiting worker, except held and replaced ones.
+        /// Whether to admit every waiting worker, except held, removed and replaced ones.
         #[serde(default)]
         pub all: bool,
         /// Labels to set on each admitted worker in addition to those that it had, such as `site=ulm, till`.

@@ -132,7 +132,7 @@ requests! {
 
     /// Options for removing a node.
     pub struct RemoveNodeQuery {
-        /// Whether to remove a worker even if it has pinned data, or tasks without a lease that may still be running.
+        /// Whether to remove a worker even if tasks without a lease may still be running on it.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub force: bool,
         /// Whether to lock a stolen worker out, connected or not, and list its secrets. Implies `force`.
@@ -174,12 +174,15 @@ responses! {
         pub id: String,
         /// The name of the removed node.
         pub name: String,
-        /// True, unless `pending` or `pinned` is set.
+        /// True, unless `pending` or `dangers` is set.
         pub removed: bool,
+        /// Only with `revoke`: the dangers that keep the worker listed, although it is locked out.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub dangers: Vec<crate::Danger>,
         /// Only with `revoke`: why the worker, which is locked out, cannot be removed yet. Repeat the request.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub pending: Option<String>,
-        /// Only with `revoke`, and without `force`: the instances whose pinned data keeps the worker listed.
+        /// Only with `revoke`: the instances whose pinned data keeps the worker listed.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub pinned: Vec<String>,
         /// Tasks that may keep running until the machine shuts down or reconnects.
@@ -187,7 +190,7 @@ responses! {
         /// A warning about undelivered records in the worker's outbox.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub outbox_warning: Option<String>,
-        /// The node's own credentials. They stay valid, so the machine can return until they are revoked.
+        /// The node's own credentials, if it can return with them and needs no admission.
         #[serde(default)]
         pub valid_credentials: Vec<String>,
         /// The worker's own credentials that were revoked, because of `revoke` or strict mode.

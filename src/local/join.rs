@@ -85,6 +85,10 @@ pub(crate) async fn join(globals: &Globals, mut args: Join) -> anyhow::Result<()
         // The cluster accepts the worker only after the old machine's leases have expired.
         deadline += Duration::from_millis(LEASE_WAIT_MS);
     }
+    if token.has_hold() && (!args.labels.is_empty() || settings::text(&args, "node.labels").is_some()) {
+        let message = "a machine whose token has --hold cannot label itself; give --label to `longshore token create` or `longshore node admit`";
+        return Err(CliError::usage(message).into());
+    }
     let file = args.dir.join("worker.toml");
     if args.at_boot {
         return first_boot::prepare(globals, args, &token, &file).await;
@@ -96,9 +100,6 @@ pub(crate) async fn join(globals: &Globals, mut args: Join) -> anyhow::Result<()
 
     first_boot::forget_token(&file)?;
     settings::warn_of_unsaved_variables(&file);
-    if !args.labels.is_empty() {
-        output::message("note: a cluster in strict mode ignores --labels; there, set them with `longshore node label`");
-    }
     let cluster = sanitize(&token.cluster);
     let command = run_command(&file);
     let is_started = service::can_start(&args.dir);
@@ -160,7 +161,12 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
     // The cluster accepts the shared secret from `init`, but a worker that has never run does not count as joined.
     let is_template = is_template(&config);
     let may_keep_credential = token.replaces().is_none() || replacement::has_used_token(&config, token, file)?;
-    if existing.is_some() && !is_template && may_keep_credential && cluster::is_member(&config, token).await? {
+    if let Some(before) = &existing
+        && !is_template
+        && may_keep_credential
+        && cluster::is_member(&config, token).await?
+    {
+        check_same_identity(before, &config)?;
         output::message(
             "this machine has already joined and keeps its credential. The token was not used: if the worker lacks the token's labels, set them with `longshore node label`",
         );
@@ -194,6 +200,19 @@ async fn configure(args: &Join, token: &JoinToken, file: &Path) -> anyhow::Resul
         ));
     }
     Ok(JoinOutcome { name, credential, config_changed: is_changed, data_dir: data.clone() })
+}
+
+/// Refuses another name or other labels for a machine that has joined, since the cluster would ignore them.
+fn check_same_identity(before: &Config, after: &Config) -> Result<(), CliError> {
+    let is_shared = after.auth.credential == Role::Worker.name();
+    if is_shared || (&before.node.name, &before.node.labels) == (&after.node.name, &after.node.labels) {
+        return Ok(());
+    }
+    let message = format!(
+        "this machine has joined as '{0}', and `join` no longer changes its name or labels. Use `longshore node label {0} …`, or remove the worker and run `longshore node admit {0} --name NEW`",
+        before.node.name
+    );
+    Err(CliError::new(Exit::Conflict, message))
 }
 
 /// Loads the configuration from a previous join of this cluster, if any. Fails if the existing configuration or data
@@ -277,7 +296,7 @@ fn config_text(args: &Join, name: Option<&str>, token: &JoinToken, credential: &
 [node]
 {name}roles = ["worker"]
 data_dir = {data_dir}
-labels = {labels}                         # for example "dc=eu, gpu"
+labels = {labels}                         # fixed when the machine joins; use `longshore node label`
 
 [cluster]
 name = {cluster}

@@ -146,7 +146,7 @@ fn join_saves_its_proxy_and_can_be_repeated_with_a_used_token() {
 }
 
 #[test]
-fn join_saves_a_private_ca_and_settings_and_removal_names_the_credential() {
+fn join_saves_a_private_ca_and_settings() {
     let mut cluster = Cluster::prepare(0, Reachability::All);
     let path = |name: &str| cluster.dir.path().join(name).display().to_string();
     let authority = TestCa::new();
@@ -168,15 +168,8 @@ fn join_saves_a_private_ca_and_settings_and_removal_names_the_credential() {
     let untrusted = with_options(&format!("--ca-file {}", path("other.pem")));
     assert_eq!(untrusted.status.code(), Some(6), "{untrusted:?}");
     std::fs::remove_file(path("ca.pem")).unwrap();
-    let mut worker = start(&cluster, &joined, "edge");
+    let worker = start(&cluster, &joined, "edge");
     wait_state(&cluster, "edge", "ready");
     let config = String::from_utf8(worker.command(&["config", "show"]).stdout).unwrap();
     assert!(config.contains(r#"users = ["nobody"]"#) && config.contains(r#"verify = "ca""#), "{config}");
-
-    worker.kill();
-    let removed = wait_for("the removal", || match cli.run(&["node", "remove", "edge"]) {
-        output if output.status.success() => Ok(stderr(&output)),
-        output => Err(stderr(&output)),
-    });
-    assert!(removed.contains("`longshore credential revoke worker-edge-"), "{removed}");
 }

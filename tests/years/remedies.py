@@ -89,7 +89,7 @@ class Operator:
             if name == SPARE_TOKEN:
                 self.kept_tokens.add(name)
             else:
-                self.fleet.ask(f"token revoke {name}")
+                self.fleet.ask(f"token revoke {name} --force")
 
     def admit(self, _problem: Any) -> None:
         assert self.announced, "no machine is expected"

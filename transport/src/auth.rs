@@ -8,6 +8,7 @@
 //! The client has the secret, and the server has only the verifier. The only IO in this module is reading the secret
 //! file. No type prints a secret in its `Debug` output.
 
+mod cluster_key;
 mod keyring;
 mod scram;
 mod secret;
@@ -17,6 +18,7 @@ mod throttle;
 mod vectors;
 mod verifier;
 
+pub use cluster_key::ClusterKey;
 pub use keyring::Keyring;
 pub use secret::{Secret, SecretError};
 pub use session_key::SessionKey;

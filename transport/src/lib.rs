@@ -42,8 +42,8 @@ mod ws;
 
 pub use admission::{Admission, AdmissionLimits};
 pub use auth::{
-    Keyring, KnownCredential, KnownSecret, ProofThrottle, Secret, SecretError, SessionKey, Verifiers, make_verifier,
-    make_verifier_with_salt,
+    ClusterKey, Keyring, KnownCredential, KnownSecret, ProofThrottle, Secret, SecretError, SessionKey, Verifiers,
+    make_verifier, make_verifier_with_salt,
 };
 pub use backoff::Backoff;
 pub use budget::{Account, Budget};

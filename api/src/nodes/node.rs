@@ -31,9 +31,9 @@ responses! {
         pub labels: String,
         /// The labels that operators have set.
         pub labels_set: String,
-        /// The labels from the node's configuration. Empty in strict mode.
+        /// The labels that the cluster has accepted from the node's configuration. Empty in strict mode.
         pub labels_configured: String,
-        /// In strict mode: the labels from the node's configuration, which have no effect.
+        /// The labels in the node's configuration, if they differ from `labels_configured`. They have no effect.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         pub labels_ignored: String,
         /// The name in the worker's configuration, if the cluster has not accepted it.

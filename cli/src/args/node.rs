@@ -72,6 +72,12 @@ pub enum Node {
         /// Remove a worker even if tasks without a lease may still be running on it. Power off its machine first
         #[arg(long)]
         force: bool,
+        /// Remove a worker even if an instance then starts elsewhere without the data that is pinned to it
+        #[arg(long)]
+        empty: bool,
+        /// Remove a worker even if its outbox has undelivered records, and give them up
+        #[arg(long)]
+        purge: bool,
         /// For a stolen worker: revoke its credential even if it is connected, and list the secrets to replace
         #[arg(long)]
         revoke: bool,
@@ -102,13 +108,13 @@ pub struct Admit {
     /// Names or node ids
     #[arg(value_name = "NODE", required_unless_present = "all", conflicts_with = "all")]
     pub nodes: Vec<String>,
-    /// Admit all workers listed by `longshore node waiting`, including removed ones, but no held or replaced one
+    /// Admit all workers that a restore has lost, but no held, removed or replaced one
     #[arg(long)]
     pub all: bool,
     /// Label to set on each worker in addition to those that it had, for example site=a; can be repeated
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub labels: Vec<String>,
-    /// Name to give a held worker [default: the name with which it has joined]
+    /// Name to give a held worker, or a removed one that had joined with a token [default: its last name]
     #[arg(long, conflicts_with = "all")]
     pub name: Option<String>,
     /// Disconnected worker that a held one replaces: it gets the name, cluster labels and pins, and starts on standby.

@@ -19,6 +19,9 @@ pub enum Token {
         /// Also revoke the tokens that it has created, directly or through others
         #[arg(long)]
         cascade: bool,
+        /// Revoke it although the tokens that it has created stay valid
+        #[arg(long, conflicts_with = "cascade")]
+        force: bool,
     },
 }
 
@@ -86,7 +89,10 @@ pub struct Join {
     /// certificate
     #[arg(long)]
     pub at_boot: bool,
-    /// Labels of this machine, for example "dc=eu, gpu"
+    /// With --at-boot: accept a token without --hold, with which anyone who has the image gets apps and secrets
+    #[arg(long, requires = "at_boot")]
+    pub force: bool,
+    /// Labels of this machine, for example "dc=eu, gpu". Afterwards only `node label` changes them
     #[arg(long, default_value = "")]
     pub labels: Labels,
     /// Executable that `longshore exec` may run on this machine, or `any`; can be repeated

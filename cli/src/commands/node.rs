@@ -17,6 +17,7 @@ use crate::args::node::{self as args, NodeName};
 use crate::common::Remote;
 use crate::output::print_fields;
 use crate::output::{self, Format, Table, cell};
+use longshore_api::Consent;
 use longshore_api::nodes::{
     self, Connect, Connected, Node, NodeQuery, NodeState, NodeUpdate, RemoveNodeQuery, Role, WantedState,
     WorkerSettings,
@@ -68,7 +69,8 @@ pub(crate) async fn node(remote: &Remote, args: args::Node) -> anyhow::Result<()
                 ))
             })
         }
-        args::Node::Remove { node: NodeName { node }, force, revoke } => {
+        args::Node::Remove { node: NodeName { node }, force, empty, purge, revoke } => {
+            let remote = &remote.consenting(Consent::Empty, empty).consenting(Consent::Purge, purge);
             remove::remove(remote, &node, &RemoveNodeQuery { force, revoke }).await
         }
     }

@@ -7,8 +7,8 @@ use crate::common::nodes::explain_replacement;
 use crate::common::queue::warn_of_cancelled;
 use crate::output::warn;
 use crate::output::{self, Format, Table, cell, sanitize};
-use longshore_api::nodes;
 use longshore_api::tokens::{self, NewToken, RevokeQuery, TokenCreated, TokenRevoked};
+use longshore_api::{Consent, nodes};
 use longshore_wire::ClusterUri;
 use serde::Serialize;
 use std::collections::HashSet;
@@ -59,7 +59,8 @@ pub(crate) async fn token(remote: &Remote, args: Token) -> anyhow::Result<()> {
                 table.print()
             })
         }
-        Token::Revoke { name, cascade } => {
+        Token::Revoke { name, cascade, force } => {
+            let remote = &remote.consenting(Consent::Force, force);
             let before = if cascade { remote.api.call(tokens::LIST, []).await? } else { Vec::new() };
             let response = remote.api.call(tokens::REVOKE, [&name]).query(&RevokeQuery { cascade }).await?;
             warn_of_cancelled(&response.cancelled);

@@ -20,8 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) fn warnings(instance: &Instance) -> Vec<(&'static str, String)> {
     let runtime = display_text(&instance.runtime);
     let skipped = instance.skipped.iter().map(|group| ("skipped", describe_skipped(group, &runtime)));
-    let warnings = version_warning(instance).into_iter().chain(describe_claimable_secrets(instance));
-    skipped.chain(warnings.map(|warning| ("warning", warning))).collect()
+    skipped.chain(version_warning(instance).map(|warning| ("warning", warning))).collect()
 }
 
 /// Warns about the matching workers that have no task because they lack the runtime.
@@ -33,19 +32,6 @@ pub(crate) fn describe_missing_runtime(instance: &Instance, verb: &str) -> Optio
     let group = instance.skipped.iter().find(|group| group.reason == SkipReason::NoRuntime)?;
     let workers = describe_skipped(group, &display_text(&instance.runtime));
     Some(format!("{}: {verb} {workers}", display_text(&instance.instance)))
-}
-
-/// Warns of secrets that the instance's selector does not keep from other workers.
-pub fn describe_claimable_secrets(instance: &Instance) -> Option<String> {
-    if instance.claimable_secrets.is_empty() {
-        return None;
-    }
-    Some(format!(
-        "any worker could claim to match `{}`, and get the secrets of {}: {}. `longshore cluster strict on` prevents that for names and labels",
-        crate::output::sanitize(&instance.selector),
-        display_text(&instance.instance),
-        format_names(&instance.claimable_secrets)
-    ))
 }
 
 /// Returns the declared topics that do not exist. The API has declarations only for an app's newest version.

@@ -143,6 +143,8 @@ mod tests {
             hold: None,
             made_by: Default::default(),
             worker_name: None,
+            configured_labels: None,
+            image_name: None,
             name: "control".to_owned(),
             role: Role::Control,
             holder: None,

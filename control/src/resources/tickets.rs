@@ -2,8 +2,9 @@
 
 use crate::consensus::Group;
 use longshore_state::{AdmissionCommand, Command, State, Ticket, TicketKey};
-use longshore_transport::SessionKey;
-use longshore_wire::level::{DURABLE_WORKERS, SAFE_CHANGES};
+use longshore_transport::{ClusterKey, SessionKey};
+use longshore_wire::handshake::MAX_TICKET_BYTES;
+use longshore_wire::level::{DURABLE_WORKERS, SAFE_CHANGES, SAFE_DEFAULTS};
 use longshore_wire::{Code, Failure, NodeId, decode, encode};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -35,7 +36,17 @@ pub(crate) async fn ensure_ticket_key(group: &Group) {
 pub(crate) fn issue(state: &State, node: Option<NodeId>, credential: &str, secret: u32) -> Option<Vec<u8>> {
     let key = SessionKey::new(state.auth().ticket_key()?.0);
     let ticket = state.auth().ticket(node, credential, secret)?;
-    Some(key.seal(&encode(&ticket)))
+    let sealed = key.seal(&encode(&ticket));
+    if sealed.len() > MAX_TICKET_BYTES {
+        // A ticket has room for one set of labels of the maximum size.
+        return Some(key.seal(&encode(&Ticket { configured_labels: None, ..ticket })));
+    }
+    Some(sealed)
+}
+
+/// The key that join tokens pin. It follows from the ticket key, so a restored cluster has it too.
+pub(crate) fn cluster_key(state: &State) -> Option<ClusterKey> {
+    Some(ClusterKey::derive(&SessionKey::new(state.auth().ticket_key()?.0)))
 }
 
 /// Decrypts a worker's admission ticket. Returns `None` unless it was encrypted with this cluster's ticket key.
@@ -46,6 +57,9 @@ pub(crate) fn open(state: &State, sealed: &[u8]) -> Option<Ticket> {
     if state.level() < SAFE_CHANGES {
         ticket.labels = None;
         ticket.succession = None;
+    }
+    if state.level() < SAFE_DEFAULTS {
+        ticket.configured_labels = None;
     }
     Some(ticket)
 }

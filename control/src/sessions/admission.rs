@@ -17,7 +17,7 @@ pub(super) struct TicketSender {
     /// Whether admission tickets are sent. False until the worker has been accepted and is known to support them.
     is_enabled: AtomicBool,
     /// The key that encrypted the last admission ticket that was sent, and the parts of that ticket that can change.
-    last_sent: Mutex<(Option<TicketKey>, Option<Labels>, Option<Succession>)>,
+    last_sent: Mutex<(Option<TicketKey>, [Option<Labels>; 2], Option<Succession>)>,
 }
 
 impl TicketSender {
@@ -34,7 +34,10 @@ impl TicketSender {
         tickets::ensure_ticket_key(group).await;
         let state = group.state();
         let peer = session.peer();
-        let labels = state.auth().ticket_labels(Some(peer.node), &peer.credential).cloned();
+        let labels = [
+            state.auth().ticket_labels(Some(peer.node), &peer.credential).cloned(),
+            state.auth().fixed_labels(Some(peer.node), &peer.credential).cloned(),
+        ];
         let current =
             (state.auth().ticket_key(), labels, state.auth().ticket_succession(Some(peer.node), &peer.credential));
         let previous =

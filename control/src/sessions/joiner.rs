@@ -1,4 +1,4 @@
-//! Serves machines that have a join token. They may only request a worker credential.
+//! Serves machines that have a join token. They may only request the cluster's proof, and a worker credential.
 
 use super::credentials::unseal;
 use crate::consensus::Group;
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use longshore_state::Command;
 use longshore_transport::{Peer, RejectAll, Request, Session, SessionHandler};
 use longshore_wire::credential::{JOIN_CREDENTIAL_PREFIX, JoinWorker};
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::{Code, Failure, class, decode};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -20,26 +21,36 @@ pub(super) struct JoinerHandler(pub(super) Group);
 
 impl SessionHandler for JoinerHandler {
     fn request(&self, session: &Session, request: Request) {
-        if request.worker.is_some() || request.class != class::JOIN {
-            return RejectAll.request(session, request);
-        }
         let group = self.0.clone();
         let peer = session.peer().clone();
         let body = request.body.clone();
-        request.spawn(async move { join(&group, &peer, &body).await });
+        match (request.worker, request.class.as_str()) {
+            (None, class::JOIN_PROOF) => request.reply(prove(&group, &peer)),
+            (None, class::JOIN) => request.spawn(async move { join(&group, &peer, &body).await }),
+            _ => RejectAll.request(session, request),
+        }
     }
+}
+
+/// Signs the session with the key that the machine's token pins.
+fn prove(group: &Group, peer: &Peer) -> Result<Bytes, Failure> {
+    let key = tickets::cluster_key(&group.state());
+    let key =
+        key.ok_or_else(|| Failure::new(Code::Unavailable, "this control node does not have the cluster's key yet"))?;
+    Ok(key.prove(&peer.key).into())
 }
 
 /// Commits a machine's request to join with a token; the state machine checks whether the token still allows it.
 /// Returns the admission ticket for the machine's new secret, which may be empty.
 async fn join(group: &Group, peer: &Peer, body: &[u8]) -> Result<Bytes, Failure> {
     let decode_failure = |error: longshore_wire::DecodeError| Failure::new(Code::Unsupported, error.to_string());
-    let JoinWorker { name, verifier } = decode(body).map_err(decode_failure)?;
+    let JoinWorker { name, labels, verifier } = decode(body).map_err(decode_failure)?;
     let verifier = unseal(peer, &verifier)?;
     let token = peer.credential.strip_prefix(JOIN_CREDENTIAL_PREFIX).unwrap_or_default().to_owned();
     let who = token.clone();
     let credential = verifier.credential.clone();
-    let command = Command::Join { token, name: name.clone(), verifier };
+    let labels = if group.state().level() >= SAFE_DEFAULTS { labels } else { None };
+    let command = Command::Join { token, name: name.clone(), labels, verifier };
     if let Err(failure) = with_actor(who.clone(), group.propose_one(command)).await.0 {
         // At a first boot, nobody may be there to read the error.
         tracing::warn!(token = who, ?name, remote = ?peer.remote, %failure, "a machine has failed to join");

@@ -347,8 +347,9 @@ async fn removed_worker_stops_its_tasks_when_it_reconnects() {
     let removed = node.request("DELETE /v1/nodes/w1?force=true", "", b"").await;
     assert_eq!(removed.json()["may_still_run"], json!([task]));
 
-    let _reconnected = worker.attach_to_owner(&node.uri, "worker").await;
-    let is_running = || worker.state.lock().unwrap().tasks.iter().any(|status| status.task.to_string() == task);
-    node.wait_until("/v1/nodes/w1", |_| !is_running()).await;
+    let session = worker.connect(&node.uri, "worker").await.unwrap();
+    assert!(matches!(worker.attach(&session).await, AttachOutcome::Wait));
+    assert!(worker.state.lock().unwrap().tasks.iter().all(|status| status.task.to_string() != task));
+    node.wait_until("/v1/admissions", |waiting| waiting[0]["reason"] == "removed").await;
     node.stop().await;
 }

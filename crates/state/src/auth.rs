@@ -7,6 +7,7 @@ mod identity;
 pub(crate) mod logins;
 pub(crate) mod own_secrets;
 pub(crate) mod replacements;
+mod strict;
 pub(crate) mod token_tree;
 pub(crate) mod tokens;
 

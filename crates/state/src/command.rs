@@ -378,6 +378,9 @@ pub enum Command {
         token: String,
         /// The machine's name. The first node that uses the credential becomes its holder.
         name: String,
+        /// The machine's configured labels. If `None`, those of its first registration count.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        labels: Option<Labels>,
         /// The verifier of the new credential's secret. It includes the credential's name.
         verifier: Verifier,
     },

@@ -201,7 +201,7 @@ impl State {
             Command::SetLabels { nodes, set, removed } => self.flows.relabel(nodes, set, removed),
             Command::RemoveExpiredWorkers { workers } => self.remove_expired_workers(ctx, workers),
             Command::SetWorkerLimit { workers } => self.nodes_mut().set_worker_limit(*workers),
-            Command::SetStrict { strict } => self.nodes_mut().set_strict(*strict),
+            Command::SetStrict { strict } => self.auth_mut().set_strict(*strict),
             Command::SetLevel { level } => self.nodes_mut().set_level(*level),
             Command::SetPlatform { node, platform } => self.set_platform(*node, platform),
             Command::SetCapacity { node, capacity } => self.set_capacity(*node, *capacity),
@@ -285,7 +285,9 @@ impl State {
             Command::AddOwnSecret { node, secret, verifier } => {
                 self.auth_mut().add_own_secret(ctx, *node, *secret, verifier)
             }
-            Command::Join { token, name, verifier } => self.auth_mut().join(ctx, token, name, verifier),
+            Command::Join { token, name, labels, verifier } => {
+                self.auth_mut().join(ctx, token, (name, labels.as_ref()), verifier)
+            }
             Command::Admission(command) => self.auth_mut().apply_admission_command(ctx, command),
             Command::Audited { command, .. } => self.execute(ctx, command),
             Command::RecordEvent { who, time_ms, event } => {

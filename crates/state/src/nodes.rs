@@ -10,7 +10,6 @@ pub mod ring;
 pub(crate) mod roster;
 pub mod selector;
 pub(crate) mod settings;
-mod strict;
 
 use crate::nodes::cluster::Cluster;
 use crate::nodes::record::Node;
@@ -63,6 +62,11 @@ impl Nodes {
     /// The cluster record; `None` before the cluster is bootstrapped.
     pub fn cluster(&self) -> Option<&Cluster> {
         self.cluster.as_deref()
+    }
+
+    /// Whether every worker is kept from choosing its name and labels.
+    pub fn is_strict(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.strict)
     }
 
     /// Iterates over all nodes in id order.

@@ -4,7 +4,7 @@
 //! |---|---|---|---|
 //! | worker → control node | `attach`, `report`, `changes`, `heartbeat`, `lease`, `drain`, `drain_status`, `kv`, `topic`, `outbox`, `outbox.report`, `event`, `own_secret` | `node_info`, `pace` | `tunnel`, `blob.get`, `file.get`, `members` |
 //! | control node → its own worker | `order`, `fetch`, `configure`, `reboot`, `reboot_check` | `moved`, `cut_off`, `new_secret`, `ticket`, `labels`, `new_certificate` | `archive` |
-//! | joiner → control node | `join` | | |
+//! | joiner → control node | `join.proof`, `join` | | |
 //! | client → control node | `kv` | | |
 //! | API caller, for one worker → control node | | | `forward`, `file.read`, `shell` |
 //! | client, control node → an addressed worker | `echo` | | |
@@ -70,7 +70,7 @@ pub const MEMBERS: &str = "members";
 pub const API: &str = "api";
 /// A worker's operator-assigned labels, sent in each new session and after each change. [`Labels`](crate::Labels).
 pub const LABELS: &str = "labels";
-/// Like [`LABELS`], in strict mode: the worker ignores its configured labels.
+/// Like [`LABELS`], with all labels that count: the worker ignores its configured ones.
 pub const STRICT_LABELS: &str = "labels.strict";
 
 /// A worker registers the secret that it generated after [`NEW_SECRET`]. [`OwnSecret`](crate::credential::OwnSecret) →
@@ -79,6 +79,8 @@ pub const OWN_SECRET: &str = "own_secret";
 /// A machine with a join token requests a credential. [`JoinWorker`](crate::credential::JoinWorker) → a [`TICKET`], or
 /// empty.
 pub const JOIN: &str = "join";
+/// A machine asks the cluster to prove that it has the key which its join token pins. Empty → a signature.
+pub const JOIN_PROOF: &str = "join.proof";
 
 /// The message class of a command to a worker from the control node that manages it.
 /// [`OwnerCommand`](crate::worker::OwnerCommand) → empty.

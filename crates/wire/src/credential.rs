@@ -1,7 +1,7 @@
 //! Credentials and join tokens. Control nodes store only verifiers, which can check a secret but cannot stand in for
 //! it.
 
-use crate::Role;
+use crate::{Labels, Role};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -63,6 +63,9 @@ pub struct OwnSecret {
 pub struct JoinWorker {
     /// The worker's name.
     pub name: String,
+    /// The worker's configured labels. Release 0.9.0 sends none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub labels: Option<Labels>,
     /// The [`Verifier`] of the new credential, sealed with the session key.
     #[serde(with = "serde_bytes")]
     pub verifier: Vec<u8>,
@@ -85,7 +88,7 @@ const JOIN_TOKEN_PREFIX: &str = "lsj_";
 const HOLD_PREFIX: &str = "hold+";
 
 /// A join token: everything that a new machine needs besides a cluster address. The text form is
-/// `lsj_CLUSTER:NAME:SECRET`.
+/// `lsj_CLUSTER:NAME:SECRET`, and the secret is `[hold+]RANDOM[+PIN][.WORKER]`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// Name of the cluster.
@@ -97,6 +100,19 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
+    /// Appends the cluster's public key to the secret, so that a token without it is invalid. Call this first.
+    #[must_use]
+    pub fn with_pin(self, pin: &str) -> Self {
+        Self { secret: format!("{}+{pin}", self.secret), ..self }
+    }
+
+    /// The random part of the secret, and the public key that the cluster must prove, if any.
+    pub fn random_and_pin(&self) -> (&str, Option<&str>) {
+        let secret = self.secret.strip_prefix(HOLD_PREFIX).unwrap_or(&self.secret);
+        let secret = secret.split_once('.').map_or(secret, |(secret, _)| secret);
+        secret.split_once('+').map_or((secret, None), |(random, pin)| (random, Some(pin)))
+    }
+
     /// Appends the name of the worker that the token replaces to its secret, where earlier releases accept it.
     #[must_use]
     pub fn replacing(self, worker: &str) -> Self {
@@ -162,6 +178,11 @@ mod tests {
         assert_eq!(token.to_string().parse(), Ok(token.clone()));
         assert!(!format!("{token:?}").contains("s-3_cret"));
         assert_eq!(token.replaces(), None);
+        assert_eq!(token.clone().with_hold().random_and_pin(), ("s-3_cret", None));
+        let pinned = token.clone().with_pin("key");
+        for token in [pinned.clone().with_hold(), pinned.clone().replacing("a.b"), pinned] {
+            assert_eq!(token.random_and_pin(), ("s-3_cret", Some("key")));
+        }
         let replacing: JoinToken = token.replacing("shop-1.ulm").to_string().parse().unwrap();
         assert_eq!(replacing.replaces(), Some("shop-1.ulm"));
         for invalid in ["", "lst_abc", "lsj_prod:site", "lsj_prod::x", "lsj_a:b:c:d"] {

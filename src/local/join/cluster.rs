@@ -9,8 +9,8 @@ use longshore_cli::output::sanitize;
 use longshore_config::Config;
 use longshore_discovery::Discovery;
 use longshore_transport::{
-    AuthenticatedLink, DialAttempt, DialOptions, DialRace, HandshakeError, Identity, Keyring, RejectAll, Secret,
-    Session, SessionOptions, client_handshake, dial,
+    AuthenticatedLink, ClusterKey, DialAttempt, DialOptions, DialRace, HandshakeError, Identity, Keyring, RejectAll,
+    Secret, Session, SessionOptions, client_handshake, dial,
 };
 use longshore_wire::credential::{JoinToken, JoinWorker, Verifier};
 use longshore_wire::handshake::RejectCode;
@@ -74,11 +74,20 @@ pub(super) async fn enroll(config: &Config, request: Enrollment<'_>) -> anyhow::
     }
     let mut controls = ControlConnector::new(config, endpoints, identity, keyring)?;
     while let Some(link) = controls.next().await {
+        // A verified certificate proves the cluster too, and still does after `credential rekey`.
+        let pin = if link.link.info.cert_verified { None } else { token.random_and_pin().1 };
+        let session = Session::start(link, SessionOptions::default(), Arc::new(RejectAll));
+        if let Some(pin) = pin
+            && let Err(failure) = check_pin(&session, pin).await
+        {
+            controls.errors.push(format!("control node {}: {failure}", session.peer().node));
+            continue;
+        }
         // No earlier, so that an image which was booted without a network has no secret for its copies to share.
         write_private_file(pending, secret)?;
-        let session = Session::start(link, SessionOptions::default(), Arc::new(RejectAll));
         let verifier = session.peer().key.seal(&encode(verifier));
-        let body = encode(&JoinWorker { name: config.node.name.clone(), verifier });
+        let body =
+            encode(&JoinWorker { name: config.node.name.clone(), labels: Some(config.node.labels.clone()), verifier });
         match session.request(class::JOIN, body, JOIN_TIMEOUT).await {
             Ok(ticket) => return Ok(ticket),
             Err(failure) if is_permanent_rejection(&failure) => {
@@ -89,6 +98,16 @@ pub(super) async fn enroll(config: &Config, request: Enrollment<'_>) -> anyhow::
         }
     }
     Err(controls.unreachable_error().into())
+}
+
+/// Checks that the peer has the key that the token pins. Its handshake has only shown that it knows the token.
+async fn check_pin(session: &Session, pin: &str) -> Result<(), Failure> {
+    let proof = session.request(class::JOIN_PROOF, "", JOIN_TIMEOUT).await?;
+    if ClusterKey::is_proof(pin, &session.peer().key, &proof) {
+        return Ok(());
+    }
+    let message = "it lacks the key of the cluster that made this token. Check the address; after `longshore credential rekey`, create a new token";
+    Err(Failure::new(Code::Forbidden, message))
 }
 
 /// Resolves `cluster.discovery`.

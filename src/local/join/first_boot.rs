@@ -60,6 +60,10 @@ pub(super) async fn prepare(globals: &Globals, mut args: Join, token: &JoinToken
     if !is_complete(token) {
         return Err(CliError::usage("--token: the token is cut off or has extra characters; copy it again").into());
     }
+    if !token.has_hold() && token.replaces().is_none() && !args.force {
+        let message = "anyone with this image could join, and would get apps and their secrets at once. Create the token with --hold, or add --force";
+        return Err(CliError::usage(message).into());
+    }
     let template = settings::text(&args, "node.name").or(args.name.take());
     args.settings.retain(|(key, _)| key != "node.name");
     if !template.as_deref().map(name::render).transpose()?.is_none_or(|name| name::is_valid(&name)) {
@@ -93,11 +97,6 @@ pub(super) async fn prepare(globals: &Globals, mut args: Join, token: &JoinToken
     drop(fs::remove_file(args.dir.join(PENDING_SECRET_FILE)));
     draft.install(file, &config.node.data_dir)?;
     settings::warn_of_unsaved_variables(file);
-    if !token.has_hold() && token.replaces().is_none() {
-        output::message(
-            "warning: anyone with this image can join, and gets apps and their secrets at once. Create the token with --hold",
-        );
-    }
     let enabled = service::is_installed(&args.dir);
     if enabled {
         service::enable_in_image().await?;
@@ -180,9 +179,9 @@ pub(super) fn forget_token(file: &Path) -> anyhow::Result<()> {
 
 /// Whether the token's secret has the form that clusters generate. Otherwise only the first boot would reveal a typo.
 fn is_complete(token: &JoinToken) -> bool {
-    let random = token.secret.split(['+', '.']).nth(usize::from(token.has_hold())).unwrap_or_default();
-    BASE64_URL_SAFE_NO_PAD.decode(random).is_ok_and(|bytes| bytes.len() == 32)
-        && token.replaces().is_none_or(name::is_valid)
+    let is_key = |text| BASE64_URL_SAFE_NO_PAD.decode(text).is_ok_and(|bytes| bytes.len() == 32);
+    let (random, pin) = token.random_and_pin();
+    is_key(random) && pin.is_none_or(is_key) && token.replaces().is_none_or(name::is_valid)
 }
 
 /// Whether a connection with these options of a URI verifies the cluster's certificate.

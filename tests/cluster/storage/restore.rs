@@ -129,7 +129,8 @@ fn a_worker_with_its_own_secret_survives_corrupt_files_and_its_removal() {
         Some(3),
         "a removed worker must wait for admission"
     );
-    cli.text(&["node", "admit", "--all"]);
+    assert!(cli.json(&["node", "admit", "--all"])["admitted"][0].is_null(), "--all must skip a removed worker");
+    cli.text(&["node", "admit", "worker-1"]);
     wait_state(&cluster, "worker-1", "ready");
     assert!(cli.json(&["node", "waiting"])[0].is_null());
 }

@@ -245,6 +245,24 @@ fn records_of_a_deleted_topic_show_everywhere_until_a_command_removes_them() {
 }
 
 #[test]
+fn worker_with_a_backlog_is_removed_only_with_purge_and_delivers_once_admitted() {
+    let mut shop = Shop::start();
+    shop.cli.text(&["topic", "delete", "sales"]);
+    assert_eq!(shop.sell(1, "tea"), 202);
+    shop.wait_output(&["task", "list"], "there is no topic 'sales'");
+    shop.worker.kill();
+    shop.wait_output(&["node", "list"], "not_connected");
+    let refused = shop.cli.run(&["node", "remove", "w1", "--force"]);
+    let names_backlog = stderr(&refused).contains("1 undelivered records") && stderr(&refused).contains("add --purge");
+    assert!(refused.status.code() == Some(4) && names_backlog, "{refused:?}");
+    shop.cli.text(&["node", "remove", "w1", "--force", "--purge"]);
+    shop.cli.text(&["topic", "create", "sales"]);
+    shop.cli.text(&["node", "admit", "w1"]);
+    shop.worker.start(&[]);
+    shop.wait_sales(&["tea"]);
+}
+
+#[test]
 fn blocked_sales_whose_files_are_deleted_are_a_loss() {
     let mut shop = Shop::start();
     shop.cli.text(&["topic", "delete", "sales"]);

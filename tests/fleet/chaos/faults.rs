@@ -183,10 +183,11 @@ impl ChaosCluster {
                 self.sites[site].worker.kill();
                 // Other rejections are legitimate, for example because a lease has not expired.
                 let message = wait_for("the disconnect to be detected", || {
-                    let message = stderr(&self.cli.run(&["node", "remove", name, "--force"]));
+                    let message = stderr(&self.cli.run(&["node", "remove", name, "--force", "--empty", "--purge"]));
                     if message.contains("is connected") { Err(message) } else { Ok(message) }
                 });
                 println!("  {message}");
+                self.attempt(&["node", "admit", name]);
                 self.sites[site].worker.start(&[]);
             }
             Fault::CutLink => self.sites[site].cut(),

@@ -40,7 +40,8 @@ fn data_is_deleted_only_by_a_command() {
 
     // The worker registers again while its task keeps running.
     cluster.workers[1].kill();
-    wait_for("the worker's removal", || cli.try_json(&["node", "remove", "worker-2", "--force"]));
+    wait_for("the worker's removal", || cli.try_json(&["node", "remove", "worker-2", "--force", "--empty"]));
+    run(&cli, "node admit worker-2", 0);
     cluster.workers[1].start(&[]);
     wait_files(&cli, &["worker-2:xx"]);
 
@@ -98,6 +99,7 @@ fn a_worker_without_disk_space_or_spare_descriptors_stays_usable() {
     // The worker must persist its new short id on the full disk, and the new id gives the task a new directory.
     worker.kill();
     wait_for("the worker's removal", || cli.try_json(&["node", "remove", "full", "--force"]));
+    run(&cli, "node admit full", 0);
     worker.start(&[]);
     let task = wait_task("hog", &is_running);
     cli.text(&["task", "restart", task["task"].as_str().unwrap()]);

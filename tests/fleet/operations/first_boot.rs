@@ -214,6 +214,14 @@ fn bad_images_and_unwanted_machines_are_refused_with_a_reason() {
     for mistyped in [&token[..token.len() - 1], &format!("{token}.")] {
         assert_fails(&join(&office, "image", &["--at-boot", "--token", mistyped]), 2, "copy it again");
     }
+    assert_fails(
+        &join(&office, "image", &["--at-boot", "--token", &token, "--labels", "gpu"]),
+        2,
+        "cannot label itself",
+    );
+    let open = cli.json(&["token", "create", "open", "--scope", "join"])["token"].as_str().unwrap().to_owned();
+    assert_fails(&join(&office, "image", &["--at-boot", "--token", &open]), 2, "--hold, or add --force");
+    assert!(join(&office, "open", &["--at-boot", "--force", "--token", &open]).status.success());
     assert!(files_with(&dir, token.as_bytes()).is_empty());
     assert_fails(&cli.run(&["token", "create", "ci", "--scope", "read", "--hold"]), 2, "scope join");
 

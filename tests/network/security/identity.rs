@@ -7,7 +7,7 @@ use crate::harness::process::{BINARY, Cli, Process, stderr, wait_feature_level, 
 use crate::harness::secrets::{files_with, put, wait_task};
 use serde_json::{Value, json};
 use std::fs;
-use std::process::Command;
+use std::process::{Command, Output};
 
 const SCRIPT: &str = "#!/bin/sh\necho \"backup=$BACKUP\"\nwhile [ -e \"$LONGSHORE_DATA\" ]; do sleep 0.2; done\n";
 
@@ -49,6 +49,11 @@ fn wait_problems(cli: &Cli, kind: &str, count: usize) {
     });
 }
 
+#[track_caller]
+fn assert_fails(output: &Output, code: i32, text: &str) {
+    assert!(output.status.code() == Some(code) && stderr(output).contains(text), "{output:?}");
+}
+
 fn restart_as(mut worker: Process, name: &str, labels: &str) -> Process {
     worker.kill();
     let mut worker = worker.with_env("LONGSHORE_NODE__NAME", name).with_env("LONGSHORE_NODE__LABELS", labels);
@@ -64,8 +69,10 @@ fn strict_mode_stops_no_task_and_gives_an_impostor_nothing() {
     let shop = add_worker(&cluster, "ulm", "");
     put(&cli, &["office/key"], "BANK-4711");
     deploy(&cluster, "office");
-    let started = cli.run(&["flow", "start", "office", "--where", "backup || name=hq", "--wait"]);
-    assert!(started.status.success() && stderr(&started).contains("any worker could claim"), "{}", stderr(&started));
+    cli.text(&["flow", "start", "office", "--where", "backup || name=hq", "--wait"]);
+    let mut shared = cluster.worker("shared", "worker.secret", "");
+    shared.start(&[]);
+    wait_state(&cluster, "shared", "ready");
     let doctor = || stderr(&cluster.controls[0].command(&["doctor"]));
     assert!(doctor().contains("office/key"), "{}", doctor());
     let task = wait_task(&cli, "office", "hq", |task| task["state"] == "running");
@@ -78,7 +85,7 @@ fn strict_mode_stops_no_task_and_gives_an_impostor_nothing() {
 
     let mut shop = restart_as(shop, "hq", "backup=stolen");
     wait_problems(&cli, "duplicate_name", 1);
-    shop.wait_log(&["strict mode ignores node.labels"]);
+    shop.wait_log(&["the cluster ignores node.labels"]);
     wait_problems(&cli, "setting_ignored", 1);
     let node = cli.json(&["node", "show", "ulm"]);
     assert_eq!([&node["labels"], &node["labels_ignored"], &node["name_ignored"]], ["site=ulm", "backup=stolen", "hq"]);
@@ -113,12 +120,42 @@ fn strict_mode_stops_no_task_and_gives_an_impostor_nothing() {
 }
 
 #[test]
-fn without_strict_mode_a_shared_name_is_a_problem_and_gives_no_labels_of_a_control_node() {
+fn joined_worker_takes_no_other_name_or_labels() {
     let cluster = start_cluster();
     let cli = cluster.cli(0);
     let _office = add_worker(&cluster, "hq", "");
-    let shop = add_worker(&cluster, "ulm", "").with_env("LONGSHORE_NODE__EPHEMERAL", "true");
-    let shop = restart_as(shop, "control-1", "");
+    let shop = add_worker(&cluster, "ulm", "--labels backup=weekly");
+    let _shop = restart_as(shop, "hq", "backup=stolen, vault");
+    wait_problems(&cli, "duplicate_name", 1);
+    wait_problems(&cli, "setting_ignored", 1);
+    let node = cli.json(&["node", "show", "ulm"]);
+    assert_eq!([&node["labels"], &node["labels_ignored"]], ["backup=weekly, site=ulm", "backup=stolen, vault"]);
+    put(&cli, &["till/key"], "till");
+    deploy(&cluster, "till");
+    let started = cli.run(&["flow", "start", "till", "--where", "backup", "--wait"]);
+    assert!(started.status.success() && !stderr(&started).contains("claim"), "{}", stderr(&started));
+    apps::wait_logs(&cli, &["till"], "backup=weekly");
+    assert!(!stderr(&cluster.controls[0].command(&["doctor"])).contains("claim"));
+    cli.text(&["node", "label", "ulm", "backup-"]);
+    assert_eq!(cli.json(&["node", "show", "ulm"])["labels"], "site=ulm");
+
+    let line = create_token(&cluster, &["twin"]);
+    for name in ["hq", "control-1"] {
+        assert_fails(&join(&cluster, &format!("{line} --set node.name={name}"), "twin"), 4, "must be unique");
+    }
+    assert_fails(&join(&cluster, &format!("{line} --labels vault"), "hq"), 4, "longshore node label hq");
+}
+
+#[test]
+fn worker_with_a_shared_credential_describes_itself_but_gets_no_labels_of_a_control_node() {
+    let cluster = start_cluster();
+    let cli = cluster.cli(0);
+    let _office = add_worker(&cluster, "hq", "");
+    let mut shop = cluster.worker("ulm", "worker.secret", "");
+    shop.start(&[]);
+    wait_state(&cluster, "ulm", "ready");
+    cli.text(&["node", "label", "ulm", "site=ulm"]);
+    let shop = restart_as(shop.with_env("LONGSHORE_NODE__EPHEMERAL", "true"), "control-1", "");
     wait_problems(&cli, "duplicate_name", 1);
     wait_problems(&cli, "setting_ignored", 1);
     cli.text(&["node", "label", "control-1", "vault"]);
@@ -127,14 +164,54 @@ fn without_strict_mode_a_shared_name_is_a_problem_and_gives_no_labels_of_a_contr
     let _shop = restart_as(shop, "hq", "");
     wait_problems(&cli, "duplicate_name", 2);
     assert_eq!(cli.run(&["cluster", "strict", "on"]).status.code(), Some(4));
+}
 
-    let line = format!("{} --set node.name=control-1", create_token(&cluster, &["twin"]));
-    let _twin = start(&cluster, &join(&cluster, &line, "twin"), "twin");
-    wait_for("the label to be refused", || match cli.run(&["node", "label", "control-1", "vault", "--dry-run"]) {
-        refused if refused.status.code() == Some(4) => Ok(()),
-        other => Err(stderr(&other)),
+#[test]
+fn removed_machine_gets_nothing_until_it_is_admitted_by_name() {
+    let cluster = start_cluster();
+    let cli = cluster.cli(0);
+    let mut shared = cluster.worker("shared", "worker.secret", "");
+    shared.start(&[]);
+    let mut workers = [("ulm", add_worker(&cluster, "ulm", "")), ("shared", shared)];
+    for (name, worker) in &mut workers {
+        wait_state(&cluster, name, "ready");
+        worker.kill();
+        wait_state(&cluster, name, "not_connected");
+        assert!(!stderr(&cli.run(&["node", "remove", name])).contains("warning"));
+    }
+    put(&cli, &["till/key"], "LATER-4711");
+    deploy(&cluster, "till");
+    cli.text(&["flow", "start", "till", "--min-ready", "1s"]);
+    for (_, worker) in &mut workers {
+        worker.start(&[]);
+        worker.wait_log(&["this machine was removed"]);
+    }
+    wait_for("both to be named", || {
+        let found = Value::from(problems(&cli, "admission_waiting")).to_string();
+        if found.contains("ulm") && found.contains("shared") { Ok(()) } else { Err(found) }
     });
-    assert_eq!(cli.run(&["node", "label", "control-1", "vault"]).status.code(), Some(4));
+    assert_eq!(cli.json(&["node", "admit", "--all"])["admitted"], json!([]));
+    assert!(files_with(&cluster.dir.path().join("ulm"), b"LATER-4711").is_empty());
+    assert_eq!(cli.json(&["task", "list"]), json!([]));
+
+    cli.text(&["node", "admit", "shared"]);
+    cli.text(&["node", "admit", "ulm", "--name", "bonn"]);
+    for name in ["bonn", "shared"] {
+        wait_task(&cli, "till", name, |task| task["state"] == "running");
+    }
+    assert_eq!(cli.json(&["node", "show", "bonn"])["labels"], "site=ulm");
+    wait_problems(&cli, "setting_ignored", 1);
+}
+
+#[test]
+fn join_checks_the_key_that_its_token_pins() {
+    let cluster = start_cluster();
+    let line = create_token(&cluster, &["site", "--uses", "2"]);
+    assert!(join(&cluster, &line, "ulm").status.success());
+    // The cluster still knows the token, like anyone else who has it, but has another key.
+    cluster.cli(0).text(&["credential", "rekey"]);
+    assert_fails(&join(&cluster, &line, "bonn"), 6, "lacks the key of the cluster that made this token");
+    assert_eq!(cluster.cli(0).json(&["token", "list"])[0]["used"], 1);
 }
 
 #[test]
@@ -183,10 +260,15 @@ fn revoke_also_locks_out_a_worker_that_was_removed_before() {
     cli.text(&["flow", "start", "till", "--where", "site=ulm", "--wait"]);
     shop.kill();
     wait_state(&cluster, "ulm", "not_connected");
-    let valid = cli.json(&["node", "remove", "ulm", "--force"])["valid_credentials"].clone();
+    assert_fails(&cli.run(&["node", "remove", "ulm"]), 4, "add --force");
+    cli.text(&["node", "remove", "ulm", "--force"]);
     assert_eq!(cli.run(&["node", "remove", "ulm"]).status.code(), Some(3));
     let removed = cli.json(&["node", "remove", "ulm", "--revoke"]);
-    assert!(removed["revoked_credentials"] == valid && removed["secrets"][0]["where"] == "site=ulm", "{removed}");
+    assert!(
+        removed["revoked_credentials"][0].as_str().unwrap().starts_with("worker-ulm-")
+            && removed["secrets"][0]["where"] == "site=ulm",
+        "{removed}"
+    );
     shop.start(&[]);
     shop.wait_log(&["was revoked"]);
 }
@@ -213,7 +295,9 @@ fn revoked_worker_with_pinned_data_stays_listed_until_a_spare_replaces_it() {
     assert!(revoked["removed"] == false && revoked["pinned"] == json!(["db"]), "{revoked}");
     wait_state(&cluster, "ulm", "not_connected");
     create_token(&cluster, &["spare", "--replaces", "ulm"]);
-    assert_eq!(cli.json(&["node", "remove", "ulm", "--revoke", "--force"])["removed"], true);
+    assert_fails(&cli.run(&["node", "remove", "ulm", "--force"]), 4, "add --empty");
+    assert_fails(&cli.run(&["node", "remove", "ulm", "--revoke", "--force"]), 4, "add --empty");
+    assert_eq!(cli.json(&["node", "remove", "ulm", "--revoke", "--empty"])["removed"], true);
 }
 
 #[test]
@@ -231,7 +315,9 @@ fn revocation_lists_the_tokens_that_a_token_has_created_and_can_cascade() {
     let tokens = cli.json(&["token", "list"]);
     assert_eq!([0, 1, 2].map(|index| &tokens[index]["created_by"]), ["socket", "ada", "ci"]);
 
-    let text = cli.text(&["token", "revoke", "ada"]);
+    assert_fails(&cli.run(&["token", "revoke", "ada"]), 4, "unless you add --cascade");
+    assert_eq!(cli.json(&["token", "list"]), tokens);
+    let text = cli.text(&["token", "revoke", "ada", "--force"]);
     assert!(text.contains("token revoke ada --cascade") && text.contains("ci, deploy"), "{text}");
     assert!(!create(&deploy, "probe").is_empty());
     assert_eq!(cli.json(&["token", "revoke", "ada", "--cascade"])["created_tokens"], json!(["ci", "deploy", "probe"]));

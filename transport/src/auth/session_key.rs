@@ -2,6 +2,7 @@
 
 use chacha20poly1305::aead::Aead as _;
 use chacha20poly1305::{ChaCha20Poly1305, Key, KeyInit as _, Nonce};
+use sha2::{Digest as _, Sha256};
 use std::fmt;
 use zeroize::Zeroizing;
 
@@ -31,6 +32,11 @@ impl SessionKey {
     pub fn open(&self, sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let (nonce, sealed) = sealed.split_first_chunk::<NONCE_LEN>()?;
         self.cipher().decrypt(&Nonce::from(*nonce), sealed).ok().map(Zeroizing::new)
+    }
+
+    /// Derives a value for one purpose, which reveals nothing about the key.
+    pub(super) fn derive(&self, purpose: &str) -> Zeroizing<[u8; 32]> {
+        Zeroizing::new(Sha256::new_with_prefix(purpose).chain_update(self.0.as_slice()).finalize().into())
     }
 
     fn cipher(&self) -> ChaCha20Poly1305 {

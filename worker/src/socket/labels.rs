@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 const LABELS_FILE: &str = "labels";
-/// Exists while the cluster is in strict mode.
+/// Exists while the cluster ignores the configured labels.
 const STRICT_FILE: &str = "labels.strict";
 
 /// The labels from the configuration, and those that operators have set through the cluster.
@@ -51,7 +51,7 @@ impl NodeLabels {
         self.assigned.subscribe()
     }
 
-    /// Returns the configured labels, overridden by those that operators have set. In strict mode, only the latter.
+    /// Returns the configured labels, overridden by those that operators have set. If the cluster ignores the former, only what it has sent.
     pub(crate) fn merged(&self) -> Labels {
         let assigned = self.assigned.borrow();
         if self.is_strict.load(Ordering::Relaxed) { assigned.clone() } else { self.configured.merged(&assigned, &[]) }
@@ -72,7 +72,7 @@ impl NodeLabels {
         let ignored = Vec::from_iter(self.configured.items().filter(|name| labels.get(name).is_none()));
         if !ignored.is_empty() {
             let labels = ignored.join(", ");
-            tracing::warn!(labels, "strict mode ignores node.labels; set them with `longshore node label`");
+            tracing::warn!(labels, "the cluster ignores node.labels; set them with `longshore node label`");
         }
         self.replace(labels, true);
     }

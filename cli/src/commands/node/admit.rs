@@ -51,12 +51,13 @@ pub(super) async fn print_waiting_note(remote: &Remote) {
 /// Says how many waiting workers `--all` has left out.
 async fn print_skipped_note(remote: &Remote) {
     let workers = remote.api.call(admissions::LIST, []).await.unwrap_or_default();
-    let is_skipped =
-        |worker: &&Admission| matches!(worker.reason, Some(AdmissionReason::Held | AdmissionReason::Replaced));
+    let is_skipped = |worker: &&Admission| {
+        matches!(worker.reason, Some(AdmissionReason::Held | AdmissionReason::Removed | AdmissionReason::Replaced))
+    };
     let count = workers.iter().filter(is_skipped).count();
     if count > 0 {
         output::message(&format!(
-            "--all skips held and replaced workers, of which {count} wait; admit each by its name or id in `longshore node waiting`"
+            "--all skips held, removed and replaced workers, of which {count} wait; admit each by its name or id in `longshore node waiting`"
         ));
     }
 }

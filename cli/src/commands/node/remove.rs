@@ -3,8 +3,8 @@
 use crate::common::Remote;
 use crate::common::nodes::warn_of_valid_credentials;
 use crate::error::{CliError, Exit};
-use crate::output::warn;
 use crate::output::{self, Format, sanitize};
+use longshore_api::Consents;
 use longshore_api::nodes::{self, ExposedSecret, RemoveNodeQuery, RemovedNode};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -32,8 +32,10 @@ pub(super) async fn remove(remote: &Remote, node: &str, query: &RemoveNodeQuery)
         print_removal(node, response);
         Ok(())
     })?;
-    warn(response.outbox_warning.as_deref());
     warn_of_valid_credentials(&response.valid_credentials);
+    if query.force && !response.dangers.is_empty() {
+        return Err(CliError::new(Exit::Conflict, format!("{node} is locked out, but was not removed")).into());
+    }
     let Some(reason) = response.pending else { return Ok(()) };
     let message = format!("{node} is locked out, but still listed; repeat this command later: {reason}");
     Err(CliError::new(Exit::Conflict, message).into())
@@ -54,11 +56,14 @@ async fn wait_for_removal(remote: &Remote, id: &str, query: &RemoveNodeQuery) ->
 }
 
 fn print_removal(node: &str, response: &RemovedNode) {
-    if !response.pinned.is_empty() {
-        let (node, instances) = (sanitize(node), sanitize(&response.pinned.join(", ")));
-        output::message(&format!(
-            "{node} is locked out, and stays listed because it has the pinned data of {instances}. Replace it with `longshore token create NAME --scope join --replaces {node}`, or remove it with --force"
-        ));
+    if !response.removed && response.pending.is_none() {
+        let advice = format!(
+            "{node} is locked out, and stays listed so that a spare can replace it: `longshore token create NAME --scope join --replaces {node}`"
+        );
+        output::message(&sanitize(&advice));
+    }
+    if let Err(refusal) = Consents::default().check(response.dangers.iter().cloned()) {
+        output::message(&sanitize(&format!("its removal was {refusal}")));
     }
     if !response.removed {
         return;

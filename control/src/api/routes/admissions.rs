@@ -22,7 +22,7 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<Admission>, Pr
     Ok(state.auth().admissions().filter_map(|admission| describe(&state, admission)).collect())
 }
 
-/// Admits the named workers, or all waiting ones, and reports the result for each.
+/// Admits the named workers, or all that a restore has lost, and reports the result for each.
 async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Problem> {
     let Admit { nodes, all, labels, name, replaces } = input.body;
     if all != nodes.is_empty() {
@@ -41,7 +41,7 @@ async fn admit(api: Api, input: Input<0, (), Admit>) -> Result<AdmitResult, Prob
     let mut selected = nodes.iter().map(|node| state.auth().find_admission(node)).collect::<Result<Vec<_>, _>>()?;
     if all {
         let waiting = state.auth().admissions().filter(|admission| admission.is_waiting());
-        let known = waiting.filter(|admission| !admission.ticket.is_held());
+        let known = waiting.filter(|admission| !admission.ticket.is_held() && !admission.is_removed());
         selected.extend(known.filter(|admission| state.auth().replaced_worker(admission.node).is_none()));
     }
     // Secret rotations that the cluster has lost are replayed in their original order.

@@ -6,13 +6,14 @@ use crate::api::views::tokens::{cancelled_entries, describe};
 use crate::api::{Api, Context, Routes};
 use crate::clock::now_ms;
 use crate::login::{account_name, random_text};
+use crate::resources::tickets;
 use longshore_api::tokens::{self, NewToken, RevokeQuery, TokenCreated, TokenRevoked};
-use longshore_api::{Consistency, ReadQuery};
+use longshore_api::{Consent, Consistency, Danger, ReadQuery};
 use longshore_http::{Input, Problem};
-use longshore_state::{Command, JoinGrant, Login, Maker, Scope, Selector, Token};
+use longshore_state::{Command, JoinGrant, Login, Maker, Scope, Selector, State, Token, list_names};
 use longshore_transport::{Secret, make_verifier};
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
-use longshore_wire::level::IDENTITY;
+use longshore_wire::level::{IDENTITY, SAFE_DEFAULTS};
 use longshore_wire::{ClusterUri, Code, Failure, Labels, Role};
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -45,7 +46,7 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
     };
     let (secret, join) = match (scope, uses) {
         (Scope::Join, uses) => {
-            let mut token = JoinToken { cluster: api.cluster_name.clone(), name: name.clone(), secret: random_text() };
+            let mut token = new_join_token(&api, &name).await?;
             if let Some(old) = &replaced {
                 token = token.replacing(&old.name);
             }
@@ -85,6 +86,17 @@ async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated,
     Ok(TokenCreated { info: describe(&state, &token), token: secret, uris, outbox_warning })
 }
 
+/// Generates a join token, which pins the cluster's key once every control node can prove that key.
+async fn new_join_token(api: &Context, name: &str) -> Result<JoinToken, Failure> {
+    let token = JoinToken { cluster: api.cluster_name.clone(), name: name.to_owned(), secret: random_text() };
+    if api.group.state().level() < SAFE_DEFAULTS {
+        return Ok(token);
+    }
+    tickets::ensure_ticket_key(&api.group).await;
+    let no_key = || Failure::new(Code::Unavailable, "the cluster could not create its key; try again");
+    Ok(token.with_pin(&tickets::cluster_key(&api.group.state()).ok_or_else(no_key)?.pin()))
+}
+
 fn stored_scope(scope: tokens::Scope) -> Result<Scope, Problem> {
     Ok(match scope {
         tokens::Scope::Join => Scope::Join,
@@ -120,7 +132,23 @@ fn join_uris(api: &Context) -> Vec<ClusterUri> {
     }
 }
 
+/// The danger of revoking a token alone, if any of the tokens that it has created still works.
+fn surviving_tokens(state: &State, name: &str, created: &[String]) -> Option<Danger> {
+    // `created` is sorted.
+    let created = state.auth().tokens().filter(|token| created.binary_search(&token.name).is_ok());
+    let is_valid = |token: &&Token| {
+        token.spent_ms(now_ms()).is_none() || token.join.as_ref().is_some_and(|it| state.auth().outlives_expiry(it))
+    };
+    let valid = Vec::from_iter(created.filter(is_valid).map(|token| token.name.clone()));
+    let text = format!(
+        "the tokens that '{name}' has created would stay valid, unless you add --cascade: {}",
+        list_names(&valid)
+    );
+    (!valid.is_empty()).then(|| Danger::new(Consent::Force, text))
+}
+
 async fn revoke(api: Api, input: Input<1, RevokeQuery>) -> Result<TokenRevoked, Problem> {
+    let consents = input.consents();
     let Input { path: [name], query: RevokeQuery { cascade }, .. } = input;
     let state = api.read(Consistency::Linearizable).await?;
     // An account may be given as its provider spells it.
@@ -135,6 +163,7 @@ async fn revoke(api: Api, input: Input<1, RevokeQuery>) -> Result<TokenRevoked, 
     let command = if cascade {
         Command::RevokeTokenTree { name: name.clone() }
     } else {
+        consents.check(surviving_tokens(&state, &name, &created_tokens))?;
         Command::RevokeToken { name: name.clone() }
     };
     match api.group.propose_one(command).await {

@@ -68,7 +68,7 @@ impl Context {
             labels: node.format_labels(),
             labels_set: node.set_labels.to_string(),
             labels_configured: node.labels.to_string(),
-            labels_ignored: node.ignored_labels.to_string(),
+            labels_ignored: node.ignored_labels.as_ref().map(ToString::to_string).unwrap_or_default(),
             name_ignored: node.ignored_name.as_deref().map(str::to_owned),
             site: state.site_of(node).map(str::to_owned),
             platform: node.platform.to_string(),

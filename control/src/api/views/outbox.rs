@@ -11,12 +11,17 @@ pub(crate) fn node_warning(state: &State, node: &Node) -> Option<String> {
     let holds = if !backlogs.is_empty() {
         let names = list_names(&backlogs.iter().map(OutboxBacklog::data_name).collect::<Vec<_>>());
         format!("last reported {} undelivered records in its outbox ({names})", count_records(backlogs))
-    } else if may_hold_unreported(node) && state.outbox_grants(node.id).next().is_some() {
+    } else if may_hold_unreported_records(state, node) {
         "may have stored records in its outbox since it was last connected".to_owned()
     } else {
         return None;
     };
-    Some(format!("worker '{}' {holds}; they stay on its disk, and are delivered only if it joins again", node.name))
+    Some(format!("worker '{}' {holds}; they stay on its disk, and are delivered only if it returns", node.name))
+}
+
+/// Whether a worker's tasks may have stored records since its last report.
+pub(crate) fn may_hold_unreported_records(state: &State, node: &Node) -> bool {
+    may_hold_unreported(node) && state.outbox_grants(node.id).next().is_some()
 }
 
 /// The warning for removing an app of which workers may hold undelivered records.

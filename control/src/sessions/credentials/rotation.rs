@@ -79,7 +79,9 @@ impl CredentialUsage {
         let waiting = state
             .auth()
             .admissions()
-            .filter(|admission| admission.is_waiting() && admission.ticket.secret.verifier.credential == name)
+            .filter(|admission| {
+                admission.is_waiting() && !admission.is_removed() && admission.ticket.secret.verifier.credential == name
+            })
             .count();
         if policy == InUsePolicy::Reject && waiting > 0 {
             let message = format!(

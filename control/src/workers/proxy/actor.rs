@@ -225,11 +225,16 @@ impl Actor {
         let (Some(attached), Some(node)) = (&view.attached, state.nodes().node(self.worker())) else { return };
         let is_withheld =
             || view.report.as_ref().is_some_and(|report| state.flows().must_withhold_labels(node.id, &report.tasks));
-        let is_strict = state.nodes().is_strict() && attached.level >= IDENTITY;
+        let is_strict = (state.nodes().is_strict() || node.ignored_labels.is_some()) && attached.level >= IDENTITY;
         let class = if is_strict { class::STRICT_LABELS } else { class::LABELS };
-        let current = Some((class, Arc::clone(&node.set_labels)));
+        let labels = if is_strict && !node.labels.is_empty() {
+            Arc::new(node.merged_labels())
+        } else {
+            Arc::clone(&node.set_labels)
+        };
+        let current = Some((class, Arc::clone(&labels)));
         if attached.level >= TOPICS && self.sent_labels != current && !is_withheld() {
-            let (session, body) = (attached.session.clone(), encode(&node.set_labels));
+            let (session, body) = (attached.session.clone(), encode(&labels));
             if self.try_notify(Job::SendLabels, session, class, body) {
                 self.sent_labels = current;
             }

@@ -25,7 +25,7 @@ pub(super) fn check(inputs: &Inputs, gaps: &PlannedGaps, findings: &mut Vec<Find
         findings.extend(check_connection(inputs, gaps, node));
         findings.extend(check_missing_data(inputs, node));
         findings.extend(check_name(inputs, node));
-        findings.extend(check_ignored_settings(node));
+        findings.extend(check_ignored_settings(inputs, node));
         if let Some(clone) = &node.clone {
             let texts = ["shares its node id with another machine", "share their node ids with other machines"];
             let advice = "Its disk was copied after it had joined. On the copy, stop the worker, move its configuration and data aside, and run `longshore join`. Make images with `longshore join --at-boot`, and copy them before their first boot";
@@ -102,21 +102,30 @@ fn release_numbers(node: &Node) -> Option<[u32; 3]> {
     Some([numbers.next()??, numbers.next()??, numbers.next()??])
 }
 
-fn check_ignored_settings(node: &Node) -> impl Iterator<Item = Finding> {
-    let unset = node.ignored_labels.pairs().map(|(name, _)| name).filter(|name| node.set_labels.get(name).is_none());
-    let unset = unset.collect::<Vec<_>>().join(", ");
+fn check_ignored_settings(inputs: &Inputs, node: &Node) -> impl Iterator<Item = Finding> + use<> {
+    let nodes = inputs.state.nodes();
+    let changed = node.ignored_labels.iter().flat_map(|configured| configured.changed_items(&node.labels));
+    let unset = Vec::from_iter(changed.filter(|name| node.set_labels.get(name).is_none())).join(", ");
     let labels = (!unset.is_empty()).then(|| {
-        let texts =
-            ["has labels of its own, which strict mode ignores", "have labels of their own, which strict mode ignores"];
-        let advice = "Set them with `longshore node label`, or remove them from its node.labels";
+        let texts = [
+            "has other node.labels than the cluster has for it",
+            "have other node.labels than the cluster has for them",
+        ];
+        let advice = "Only `longshore node label` changes its labels. Run that, or correct its node.labels";
         warning(Kind::SettingIgnored, node.id, texts, advice).detail(unset)
+    });
+    // `check_name` reports the name of another node.
+    let name = node.ignored_name.as_ref().filter(|name| nodes.nodes_named(name).next().is_none()).map(|name| {
+        let texts = ["has another node.name than the cluster has for it", "have another node.name than the cluster has for them"];
+        let advice = "Correct its node.name. To rename it, stop it, run `longshore node remove NAME`, start it, and run `longshore node admit NAME --name NEW`";
+        warning(Kind::SettingIgnored, node.id, texts, advice).detail(format!("It calls itself {name}"))
     });
     let ephemeral = node.is_ephemeral_ignored.then(|| {
         let texts = ["has set node.ephemeral too late", "have set node.ephemeral too late"];
         let advice = "It counts only when a worker first connects. Unset it, or remove the worker and join it again";
         warning(Kind::SettingIgnored, node.id, texts, advice)
     });
-    labels.into_iter().chain(ephemeral)
+    labels.into_iter().chain(name).chain(ephemeral)
 }
 
 /// Returns the kind, the texts for one and for several nodes, and the advice.

@@ -1,4 +1,4 @@
-//! Admission of workers whose secret the cluster lost in a restore, removed with the node, or holds back (`hold`).
+//! Admission of workers that were removed, or whose secret the cluster lost in a restore or holds back (`hold`).
 //!
 //! ```text
 //! removed by an operator ─▶ Removed ──┐ proves its secret
@@ -6,7 +6,7 @@
 //! ephemeral, expired ────────────────────────────────────────────────────▲
 //! ```
 //!
-//! Only `Admitted` lets a worker authenticate, so evicting an entry never grants access.
+//! A removed worker whose secret is still known gets a session, but only to be told to stop its tasks.
 
 #[cfg(test)]
 mod tests;
@@ -19,7 +19,7 @@ use crate::auth::hold::Naming;
 use crate::nodes::record::StoredSecret;
 use crate::nodes::settings::check_set_labels;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::level::DURABLE_WORKERS;
+use longshore_wire::level::{DURABLE_WORKERS, SAFE_DEFAULTS};
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -88,6 +88,11 @@ impl Admission {
         matches!(self.status, AdmissionStatus::Waiting { .. })
     }
 
+    /// Whether an operator has removed the worker, and has not admitted it since.
+    pub const fn is_removed(&self) -> bool {
+        matches!(self.status, AdmissionStatus::Removed | AdmissionStatus::Waiting { removed: true, .. })
+    }
+
     /// The secret with which the worker may register; `None` unless the worker is admitted.
     pub(crate) const fn secret(&self) -> Option<&StoredSecret> {
         match &self.status {
@@ -101,6 +106,12 @@ impl Auth {
     /// Looks up the readmission state of a worker.
     pub fn admission(&self, node: NodeId) -> Option<&Admission> {
         self.admissions.get(&node).map(Arc::as_ref)
+    }
+
+    /// The entry of a worker that must not register with any secret, because it was removed.
+    pub fn removal(&self, node: NodeId) -> Option<&Admission> {
+        let is_kept_out = self.nodes.level() >= SAFE_DEFAULTS && self.nodes.node(node).is_none();
+        self.admission(node).filter(|entry| is_kept_out && entry.is_removed())
     }
 
     /// Iterates over the admissions whose secret has not been revoked or retired.
@@ -122,10 +133,12 @@ impl Auth {
     /// [`Code::NotFound`] if nothing matches, [`Code::Conflict`] if several admissions do.
     pub fn find_admission(&self, name_or_id: &str) -> Result<&Admission, Failure> {
         let id = name_or_id.parse::<NodeId>().ok();
-        let mut found = self.admissions().filter(|entry| entry.ticket.name == name_or_id || Some(entry.node) == id);
-        let (code, reason) = match (found.next(), found.next()) {
-            (Some(only), None) => return Ok(only),
-            (None, _) => (Code::NotFound, format!("no worker '{name_or_id}' is waiting")),
+        let named = self.admissions().filter(|entry| entry.ticket.name == name_or_id || Some(entry.node) == id);
+        // Earlier machines of that name, which have not returned since their removal, make it no less clear.
+        let (gone, listed): (Vec<_>, Vec<_>) = named.partition(|entry| entry.status == AdmissionStatus::Removed);
+        let (code, reason) = match if listed.is_empty() { gone } else { listed }[..] {
+            [only] => return Ok(only),
+            [] => (Code::NotFound, format!("no worker '{name_or_id}' is waiting")),
             _ => (Code::Conflict, format!("several waiting workers are named '{name_or_id}', so specify the node id")),
         };
         Err(Failure::new(code, format!("{reason}; see `longshore node waiting`")))
@@ -153,19 +166,18 @@ impl Auth {
         Ok(Reply::Done)
     }
 
-    /// Lists a worker as waiting for `node admit`, unless it is already listed or its ticket holds no new valid secret.
+    /// Lists a worker as waiting for `node admit`, unless it is already listed or needs no admission.
     fn add_to_waiting_list(&mut self, ctx: ApplyContext, node: NodeId, ticket: &Ticket, address: Option<String>) {
         if self.replaced_worker(node).is_some() {
             // Its secret is known, but it needs an admission all the same.
             let ticket = Ticket { labels: Some(Labels::default()), succession: None, ..ticket.clone() };
             return self.put_admission(ctx, node, ticket, AdmissionStatus::Waiting { removed: true, address });
         }
-        if self.is_waiting(node, ticket) || self.unadmitted_verifiers(node, ticket).is_empty() {
+        let needs_admission = self.removal(node).is_some() || !self.unadmitted_verifiers(node, ticket).is_empty();
+        if self.is_waiting(node, ticket) || !needs_admission {
             return;
         }
-        let removal = self.admission(node).filter(|entry| {
-            matches!(entry.status, AdmissionStatus::Removed | AdmissionStatus::Waiting { removed: true, .. })
-        });
+        let removal = self.admission(node).filter(|entry| entry.is_removed());
         let removed = removal.is_some();
         // A removed worker may have missed a change of its labels, or present an old ticket on purpose.
         let labels = removal.and_then(|entry| entry.ticket.labels.clone()).or_else(|| ticket.labels.clone());
@@ -248,22 +260,32 @@ impl Auth {
         self.admissions.remove(&node);
     }
 
-    /// Saves a worker's own secret as an admission before its record is removed. Workers of release 0.1.0 have no
-    /// ticket from which the secret could be recovered.
-    pub(crate) fn save_own_secret(&mut self, ctx: ApplyContext, id: NodeId) {
+    /// Records that a worker is about to be removed, with its own secret if it has one. Below feature level 14, only
+    /// such a worker needs an admission.
+    pub(crate) fn record_removal(&mut self, ctx: ApplyContext, id: NodeId) {
         if self.nodes.level() < DURABLE_WORKERS {
             return;
         }
         let Some(node) = self.nodes.node(id) else { return };
         let newest = node.own_secrets.iter().map(|own| own.number).max();
-        if let Some(ticket) = newest.and_then(|number| self.ticket(Some(id), &node.credential, number)) {
+        let ticket = |number| self.ticket(Some(id), &node.credential, number);
+        let mut saved = newest.and_then(ticket);
+        // A replaced worker has a record of its own that keeps it out.
+        if saved.is_none() && self.nodes.level() >= SAFE_DEFAULTS && self.replaced_worker(id).is_none() {
+            let valid = self.credential(&node.credential).and_then(|credential| credential.valid_secrets().last());
+            saved = ticket(node.secret).or_else(|| ticket(valid?.number));
+        }
+        if let Some(ticket) = saved {
             self.put_admission(ctx, id, ticket, AdmissionStatus::Removed);
         }
     }
 
     /// Admits an expired ephemeral worker in advance. No operator removed it, so it may return without `node admit`.
     pub(crate) fn admit_expired(&mut self, ctx: ApplyContext, node: NodeId) {
-        if self.admission(node).is_some_and(|entry| entry.status == AdmissionStatus::Removed) {
+        if self.removal(node).is_some_and(|entry| entry.ticket.own.is_none() && entry.ticket.hold.is_none()) {
+            // It has no secret that only this entry knows.
+            self.admissions.remove(&node);
+        } else if self.admission(node).is_some_and(|entry| entry.status == AdmissionStatus::Removed) {
             // Fails only if the worker's secret was revoked or retired.
             let _ = self.admit(ctx, node, None, None);
         }
@@ -273,7 +295,14 @@ impl Auth {
     fn put_admission(&mut self, ctx: ApplyContext, node: NodeId, ticket: Ticket, status: AdmissionStatus) {
         if self.admissions.len() >= MAX_ADMISSIONS && !self.admissions.contains_key(&node) {
             let oldest = self.admissions.values().min_by_key(|entry| (entry.is_waiting(), entry.since_ms));
-            self.admissions.remove(&oldest.map_or(node, |entry| entry.node));
+            let oldest = oldest.map_or(node, |entry| entry.node);
+            // An eviction must not let a removed machine back in.
+            if let Some(entry) =
+                self.removal(oldest).filter(|it| it.ticket.bound && self.is_ticket_valid(oldest, &it.ticket))
+            {
+                self.hold_again(&entry.ticket.secret.verifier.credential.clone());
+            }
+            self.admissions.remove(&oldest);
         }
         self.admissions.insert(node, Arc::new(Admission { node, ticket, status, since_ms: ctx.now_ms }));
     }

@@ -52,6 +52,13 @@ pub struct Credential {
     /// Labels from the join token, or from the holder's removed record. They move to the worker when it registers.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+    /// The configured labels with which the holder registers: those from its join, or from its removed record. `None`
+    /// if it can still choose them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub configured_labels: Option<Labels>,
+    /// The name with which the holder joined, if its token had `--hold`. From feature level 14.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_name: Option<String>,
     /// Set if the holder has joined to replace another machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub succession: Option<Succession>,
@@ -88,6 +95,8 @@ impl Credential {
             revoked_ms: None,
             worker_name: None,
             labels: Labels::default(),
+            configured_labels: None,
+            image_name: None,
             succession: None,
             hold: None,
             made_by: BTreeMap::new(),
@@ -297,6 +306,10 @@ impl Auth {
                         credential.worker_name = Some(awaited.clone());
                     }
                     credential.holder = Some(Holder::Node(node));
+                    // A new credential lets a removed machine back in, as an admission does.
+                    if self.removal(node).is_some() {
+                        self.admissions.remove(&node);
+                    }
                     Ok(Reply::Done)
                 }
                 Some(worker_name) => {

@@ -12,6 +12,7 @@
 use crate::auth::Auth;
 use crate::auth::admission::Ticket;
 use crate::auth::credentials::{Credential, Holder, is_valid_name};
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::{Code, Failure, NodeId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -54,14 +55,14 @@ impl Auth {
     /// Checks that a worker may be admitted with `naming`, and returns the name that it gets.
     ///
     /// # Errors
-    /// If the name is invalid or taken, the worker to replace is connected, or the worker's token had no `--hold`.
+    /// If the name is invalid or taken, the worker to replace is connected, or the worker cannot get a new name.
     pub fn admitted_name(&self, ticket: &Ticket, naming: Option<&Naming>) -> Result<String, Failure> {
         let name = match naming {
-            None if !ticket.is_held() => return Ok(ticket.name.clone()),
+            None if !ticket.is_held() => return self.check_ticket_name(ticket).map(|()| ticket.name.clone()),
             None => &ticket.name,
             Some(_) if !self.takes_new_name(ticket) => {
                 let message = format!(
-                    "'{}' returns under its own name; --name and --replaces are for a machine whose token had --hold",
+                    "'{}' returns under its own name; --name and --replaces are for a machine that has joined with a token, and is neither registered nor replaced",
                     ticket.name
                 );
                 return Err(Failure::new(Code::Invalid, message));
@@ -79,18 +80,21 @@ impl Auth {
         Ok(name.clone())
     }
 
-    /// Whether the machine came from a token with `--hold`, and is neither registered nor replaced. A replaced one must
-    /// be able to connect, to be told to stop its tasks.
+    /// Whether the cluster decides the machine's name, and the machine is neither registered nor replaced. A replaced one
+    /// must be able to connect, to be told to stop its tasks.
     fn takes_new_name(&self, ticket: &Ticket) -> bool {
         let has_record = |node| self.nodes.node(node).is_some() || self.replaced_worker(node).is_some();
-        ticket.hold.is_some() && !ticket.node.is_some_and(has_record)
+        let has_fixed_name = ticket.hold.is_some() || (ticket.bound && self.nodes.level() >= SAFE_DEFAULTS);
+        has_fixed_name && !ticket.node.is_some_and(has_record)
     }
 
-    /// Completes the join of a held machine, whose `ticket` has the name that it gets.
+    /// Completes the join of a held machine, or the renaming of another. `ticket` has the name that it gets.
     pub(super) fn release_hold(&mut self, ticket: &Ticket, naming: Option<&Naming>, now_ms: u64) {
         let name = &ticket.secret.verifier.credential;
         self.cancel_replacement(name);
-        if let Some(credential) = self.credentials.get_mut(name).map(Arc::make_mut) {
+        if ticket.hold.is_some()
+            && let Some(credential) = self.credentials.get_mut(name).map(Arc::make_mut)
+        {
             credential.labels = ticket.labels.clone().unwrap_or_default();
             // The listed node id may be that of a repeated `join`, so the worker's first session binds the credential.
             credential.holder = Some(Holder::Awaited(ticket.name.clone()));
@@ -102,7 +106,9 @@ impl Auth {
 
     /// Makes a removed machine wait for its admission again, if it came from a token with `--hold`.
     pub(crate) fn hold_removed(&mut self, node: NodeId) {
-        if let Some(entry) = self.admission(node).filter(|entry| self.takes_new_name(&entry.ticket)) {
+        if let Some(entry) = self.admission(node).filter(|entry| entry.ticket.hold.is_some())
+            && self.takes_new_name(&entry.ticket)
+        {
             self.hold_again(&entry.ticket.secret.verifier.credential.clone());
         }
     }
@@ -132,7 +138,7 @@ impl Auth {
     }
 }
 
-/// The error for a held machine that has a session, because its admission was cancelled after its handshake.
+/// The error for a machine that was held or removed after its handshake.
 pub(super) fn held_failure() -> Failure {
     Failure::new(Code::Forbidden, "this machine waits for `longshore node admit`")
 }

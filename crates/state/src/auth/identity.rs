@@ -1,20 +1,21 @@
 //! Decides who a worker is: its name, its labels, and whether it may register at all. Nothing else may take them from
 //! a worker's description of itself.
 //!
-//! | a worker tries to | in either mode | in strict mode |
-//! |---|---|---|
-//! | take another name | not that of a control node, nor after an operator has named it | it keeps the name with which it joined |
-//! | configure a label | the cluster's value wins | the label is ignored |
-//! | shed labels by expiry or removal | its credential keeps them | its name too |
-//! | turn ephemeral | not once it has labels | never |
-//! | use a shared credential | | only if it is registered with that one |
+//! | a worker tries to | with a shared credential | with its own credential | in strict mode |
+//! |---|---|---|---|
+//! | take another name | not that of a control node | it keeps its name | it keeps its name |
+//! | configure other labels | the cluster's values win | it keeps those with which it joined | none counts |
+//! | shed labels by expiry or removal | | its credential keeps them | its credential keeps them |
+//! | turn ephemeral | not once it has labels | not once it has labels | never |
+//! | register after its removal | only once admitted | only once admitted | never |
+//! | register as a new worker | | under a free name | only with its own credential |
 
 use crate::auth::Auth;
 use crate::auth::admission::{Admission, AdmissionStatus, Ticket};
 use crate::auth::credentials::{Credential, Holder};
 use crate::auth::hold::held_failure;
 use crate::nodes::record::{Identity, Node, WorkerNode};
-use longshore_wire::level::{CATCH_UP_WAVES, IDENTITY};
+use longshore_wire::level::{CATCH_UP_WAVES, IDENTITY, SAFE_DEFAULTS};
 use longshore_wire::{Code, Failure, Labels, NodeId, Role};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ impl Auth {
         node.name == name
             && *node.labels == labels
             && node.ignored_name == ignored_name
-            && *node.ignored_labels == ignored_labels
+            && node.ignored_labels.as_deref() == ignored_labels.as_ref()
             && node.ephemeral == ephemeral
             && node.is_ephemeral_ignored == is_ephemeral_ignored
     }
@@ -35,7 +36,7 @@ impl Auth {
     /// Checks that a worker may register.
     ///
     /// # Errors
-    /// If it has a control node's id, or strict mode rejects its credential or its name.
+    /// If it has a control node's id or another worker's name, needs an admission, or strict mode rejects its credential.
     pub fn check_identity(&self, worker: &WorkerNode) -> Result<(), Failure> {
         self.identify(worker).map(drop)
     }
@@ -73,13 +74,45 @@ impl Auth {
         self.credential(&worker.credential).is_some_and(|credential| credential.holder.is_none())
     }
 
+    /// Whether a worker with this credential gets the name and labels that it is configured with, at each start.
+    pub fn describes_itself(&self, credential: &str) -> bool {
+        let is_own = self.credential(credential).is_some_and(|entry| entry.holder.is_some());
+        !self.nodes.is_strict() && (!is_own || self.nodes.level() < SAFE_DEFAULTS)
+    }
+
+    /// The configured labels that the cluster has accepted for good; `None` while the worker can still choose them.
+    pub fn fixed_labels(&self, node: Option<NodeId>, credential: &str) -> Option<&Labels> {
+        if self.nodes.level() < SAFE_DEFAULTS || self.describes_itself(credential) {
+            return None;
+        }
+        match node.and_then(|id| self.nodes.node(id)) {
+            Some(worker) => Some(&worker.labels),
+            None => self.credential(credential)?.configured_labels.as_ref(),
+        }
+    }
+
+    /// Removes these of a worker's fixed labels, since its configuration no longer can. A label that the cluster has
+    /// set hides the fixed one, and is removed first.
+    pub(crate) fn remove_fixed_labels(&mut self, id: NodeId, names: &[String]) {
+        let Some(worker) = self.nodes.node(id).filter(|it| !self.describes_itself(&it.credential)) else { return };
+        let visible = Vec::from_iter(names.iter().filter(|name| worker.set_labels.get(name).is_none()).cloned());
+        let labels = worker.labels.merged(&Labels::default(), &visible);
+        if labels != *worker.labels
+            && let Ok(worker) = self.nodes.worker_mut(id)
+        {
+            let configured = worker.ignored_labels.take().unwrap_or_else(|| Arc::clone(&worker.labels));
+            worker.ignored_labels = (*configured != labels).then_some(configured);
+            worker.labels = Arc::new(labels);
+        }
+    }
+
     /// Decides what the cluster accepts of a worker's description of itself.
     pub(crate) fn identify(&self, worker: &WorkerNode) -> Result<Identity, Failure> {
         let mut identity = Identity {
             name: worker.name.clone(),
             labels: worker.labels.clone(),
             ignored_name: None,
-            ignored_labels: Labels::default(),
+            ignored_labels: None,
             ephemeral: worker.ephemeral,
             is_ephemeral_ignored: false,
         };
@@ -93,16 +126,19 @@ impl Auth {
             return Err(Failure::new(Code::Forbidden, message));
         }
         self.check_shared_credential(worker.node, &worker.credential)?;
-        if self.credential(&worker.credential).is_some_and(Credential::is_held) {
+        if self.credential(&worker.credential).is_some_and(Credential::is_held) || self.removal(worker.node).is_some() {
             return Err(held_failure());
         }
         identity.name = self.decide_name(worker)?;
-        if identity.name != worker.name && !self.is_named_by_operator(worker) {
+        if identity.name != worker.name && !self.has_name_from_image(worker) {
             identity.ignored_name = Some(worker.name.as_str().into());
         }
         if is_strict {
-            identity.ignored_labels = std::mem::take(&mut identity.labels);
+            identity.labels = Labels::default();
+        } else if let Some(labels) = self.fixed_labels(Some(worker.node), &worker.credential) {
+            identity.labels = labels.clone();
         }
+        identity.ignored_labels = (identity.labels != worker.labels).then(|| worker.labels.clone());
         if record.is_some_and(|node| !node.ephemeral && (is_strict || !node.set_labels.is_empty())) {
             identity.ephemeral = false;
             identity.is_ephemeral_ignored = worker.ephemeral && self.nodes.level() >= CATCH_UP_WAVES;
@@ -112,17 +148,18 @@ impl Auth {
 
     fn decide_name(&self, worker: &WorkerNode) -> Result<String, Failure> {
         let known = self.known_name(worker);
-        if !self.nodes.is_strict() {
+        if self.describes_itself(&worker.credential) {
             let is_control_name = self.nodes.nodes_named(&worker.name).any(Node::is_control);
             return Ok(match known {
                 Some(known) if is_control_name || self.is_named_by_operator(worker) => known,
                 _ => worker.name.clone(),
             });
         }
-        let Some(name) = known else {
+        if known.is_none() && self.nodes.is_strict() {
             let message = "the cluster is in strict mode, and has no record of this worker's name; revoke its credential, and join it again";
             return Err(Failure::new(Code::Forbidden, message));
-        };
+        }
+        let name = known.unwrap_or_else(|| worker.name.clone());
         // A predecessor gives its name up in the same command. The names of control nodes were checked at the join.
         let is_rival = |other: &Node| other.is_worker() && !self.is_predecessor(other.id, &worker.credential);
         if self.nodes.node(worker.node).is_none() && self.nodes.nodes_named(&name).any(is_rival) {
@@ -131,7 +168,12 @@ impl Auth {
         Ok(name)
     }
 
-    /// Whether the worker got its name from `node admit`. Its configuration still has the name from its image.
+    /// Whether the worker got its name from `node admit`, and its configuration still has the one from its image.
+    fn has_name_from_image(&self, worker: &WorkerNode) -> bool {
+        let joined_as = self.credential(&worker.credential).and_then(|credential| credential.image_name.as_ref());
+        self.is_named_by_operator(worker) && joined_as.is_none_or(|name| *name == worker.name)
+    }
+
     fn is_named_by_operator(&self, worker: &WorkerNode) -> bool {
         self.credential(&worker.credential).is_some_and(|credential| credential.hold.is_some())
     }
@@ -160,14 +202,28 @@ impl Auth {
         Some(&self.admission(node).filter(is_admitted)?.ticket)
     }
 
+    /// Checks that no other worker has taken the name under which a worker with its own credential would return.
+    pub(super) fn check_ticket_name(&self, ticket: &Ticket) -> Result<(), Failure> {
+        let is_replaced = |id| ticket.succession.as_ref().is_some_and(|it| it.predecessors.contains(&id));
+        let is_rival = |other: &Node| other.is_worker() && ticket.node != Some(other.id) && !is_replaced(other.id);
+        let name = ticket.node.map_or_else(|| ticket.name.clone(), |node| self.registered_name(node, &ticket.name));
+        if self.nodes.level() >= SAFE_DEFAULTS && ticket.bound && self.nodes.nodes_named(&name).any(is_rival) {
+            return Err(name_in_use(&name));
+        }
+        Ok(())
+    }
+
     /// Checks that the name for the machine with `own_credential` is not that of a node, or of a worker that may yet
     /// register. Case is ignored, as in the lookup of names.
     pub(super) fn check_name_is_free(&self, name: &str, own_credential: &str) -> Result<(), Failure> {
         if self.nodes.iter().any(|node| node.name.eq_ignore_ascii_case(name)) {
             return Err(name_in_use(name));
         }
+        // A worker that was removed or has expired gives its name up. Its own is checked when it returns.
+        let keeps_former_names = self.nodes.is_strict() || self.nodes.level() < SAFE_DEFAULTS;
         for credential in self.credentials().filter(|entry| entry.role == Role::Worker && entry.revoked_ms.is_none()) {
-            if credential.is_held() || credential.name == own_credential {
+            let has_connected = matches!(credential.holder, Some(Holder::Node(_)));
+            if credential.is_held() || credential.name == own_credential || (has_connected && !keeps_former_names) {
                 continue;
             }
             let reserved = match (&credential.holder, &credential.worker_name) {
@@ -236,10 +292,12 @@ impl Auth {
             return;
         }
         for credential in self.valid_credentials_of(node) {
+            let configured_labels = self.fixed_labels(Some(node), &credential).cloned();
             if let Some(credential) = self.credentials.get_mut(&credential).filter(|entry| entry.role == Role::Worker) {
                 let credential = Arc::make_mut(credential);
                 credential.worker_name = Some(name.to_owned());
                 credential.labels = labels.clone();
+                credential.configured_labels = configured_labels;
             }
         }
     }

@@ -42,7 +42,7 @@ impl Token {
     }
 
     /// When the token was used up or expired; `None` while it is valid.
-    pub(crate) fn spent_ms(&self, now_ms: u64) -> Option<u64> {
+    pub fn spent_ms(&self, now_ms: u64) -> Option<u64> {
         match &self.join {
             Some(grant) if grant.used >= grant.uses => Some(grant.used_ms.unwrap_or(self.created_ms)),
             _ => self.expires_ms.filter(|expires| *expires <= now_ms),

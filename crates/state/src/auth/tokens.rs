@@ -9,7 +9,7 @@ use crate::nodes::selector::Selector;
 use crate::nodes::settings::check_set_labels;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::credential::Verifier;
-use longshore_wire::level::{IDENTITY, LONG_LIFE};
+use longshore_wire::level::{IDENTITY, LONG_LIFE, SAFE_DEFAULTS};
 use longshore_wire::{Code, Digest, Failure, Labels, NodeId, Role};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -206,7 +206,14 @@ impl Auth {
     }
 
     /// Creates a worker credential for a machine with a join token. A retry does not consume another use.
-    pub(crate) fn join(&mut self, ctx: ApplyContext, token: &str, name: &str, verifier: &Verifier) -> Outcome {
+    pub(crate) fn join(
+        &mut self,
+        ctx: ApplyContext,
+        token: &str,
+        (name, labels): (&str, Option<&Labels>),
+        verifier: &Verifier,
+    ) -> Outcome {
+        let fixes_identity = self.nodes.level() >= SAFE_DEFAULTS;
         let reject = |reason: &str| {
             let hold = if self.join_token(token).is_some_and(|grant| grant.hold) { " --hold" } else { "" };
             let advice = format!("request a new one (`longshore token create NAME --scope join{hold}`)");
@@ -241,7 +248,7 @@ impl Auth {
                 let message = format!("the join token '{token}' replaces '{old_name}'; join with `--name {old_name}`");
                 return Err(Failure::new(Code::Invalid, message));
             }
-        } else if self.nodes.is_strict() && !grant.hold {
+        } else if (fixes_identity || self.nodes.is_strict()) && !grant.hold {
             self.check_name_is_free(name, &verifier.credential)?;
         }
         let reply = self.create_credential(ctx, verifier, Some(&Holder::Awaited(name.to_owned())))?;
@@ -256,6 +263,12 @@ impl Auth {
             if let Some(credential) = self.credentials.get_mut(&verifier.credential).map(Arc::make_mut) {
                 credential.labels = grant.labels.clone();
                 credential.hold = grant.hold.then_some(Hold::Held);
+                credential.configured_labels = labels.cloned();
+                if grant.hold && fixes_identity {
+                    // Anyone may have this token, so only an operator gives its machines labels.
+                    credential.configured_labels = Some(Labels::default());
+                    credential.image_name = Some(name.to_owned());
+                }
             }
         }
         Ok(reply)

@@ -46,6 +46,10 @@ impl Command {
             | Self::Admission(AdmissionCommand::AdmitAs { node: _, labels: _, naming: _ }) => {
                 longshore_wire::level::IDENTITY
             }
+            Self::Join { labels: Some(_), .. } => longshore_wire::level::SAFE_DEFAULTS,
+            Self::Admission(AdmissionCommand::Wait { ticket, .. }) if ticket.configured_labels.is_some() => {
+                longshore_wire::level::SAFE_DEFAULTS
+            }
             Self::Admission(AdmissionCommand::Wait { node: _, ticket, address: _ }) if ticket.hold.is_some() => {
                 longshore_wire::level::IDENTITY
             }
@@ -83,7 +87,7 @@ impl Command {
             | Self::SetDesiredState { nodes: _, desired: _, grace_ms: _ }
             | Self::SetLabels { nodes: _, set: _, removed: _ }
             | Self::AddOwnSecret { node: _, secret: _, verifier: _ }
-            | Self::Join { token: _, name: _, verifier: _ } => FLEET,
+            | Self::Join { token: _, name: _, labels: None, verifier: _ } => FLEET,
             Self::CreateToken(Token { join: Some(grant), .. }) if grant.replaces.is_some() => SAFE_CHANGES,
             Self::CreateToken(token) if token.scope == Scope::Forward => SAFE_CHANGES,
             // An older node would ignore the selector, and grant everything.

@@ -187,7 +187,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
             }
             NewEvent::action("token.revoked", text).with("token", name).with("cascade", created.len())
         }
-        Command::Join { token, name, verifier } => object_event("token.used", "joined with", "token", token)
+        Command::Join { token, name, verifier, .. } => object_event("token.used", "joined with", "token", token)
             .with("credential", &verifier.credential)
             .on_nodes(std::slice::from_ref(name)),
 

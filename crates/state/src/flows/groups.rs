@@ -214,6 +214,13 @@ impl Flows {
     /// Changes labels, and unassigns the tasks whose workers leave their groups. The placer would do that a moment
     /// later, but in between one site's task would get the secrets and connections of another.
     pub(crate) fn relabel(&mut self, nodes: &[NodeId], set: &Labels, removed: &[String]) -> Outcome {
+        if !removed.is_empty() {
+            // Check first, because a rejected command changes nothing.
+            self.nodes().labels_after_change(nodes, set, removed)?;
+            for node in nodes {
+                self.auth.remove_fixed_labels(*node, removed);
+            }
+        }
         let reply = self.nodes_mut().set_labels(nodes, set, removed)?;
         let tasks = nodes.iter().flat_map(|node| self.tasks.on(*node));
         let leaving = tasks.filter(|task| {

@@ -27,7 +27,7 @@ impl State {
         };
         self.flows.leases().check_no_leases(&node, ctx.now_ms)?;
         self.nodes_mut().leave_ring(&node)?;
-        self.auth_mut().save_own_secret(ctx, id);
+        self.auth_mut().record_removal(ctx, id);
         self.auth_mut().retain_identity(id, &node.name, &node.set_labels);
         self.flows.remove_tasks_on(id);
         self.flows.locations.forget_known_data(id, None);

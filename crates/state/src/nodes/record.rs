@@ -14,7 +14,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub id: NodeId,
-    /// Unique only in strict mode, where just the two roles of a machine share one.
+    /// Not unique: the two roles of a machine share one, and so may workers that describe themselves.
     pub name: String,
     /// Unique among the cluster's current nodes.
     pub short_id: ShortId,
@@ -34,11 +34,11 @@ pub struct Node {
     /// The epoch of the owner that reported `state` and `via` (workers). If the epoch of the worker's ring slot is
     /// higher, its new owner has not reported yet.
     pub reported_epoch: Epoch,
-    /// The labels from the node's own configuration (workers). Empty in strict mode.
+    /// The labels that the cluster has accepted from the node's own configuration (workers). Empty in strict mode.
     pub labels: Arc<Labels>,
-    /// In strict mode, the labels from the node's own configuration (workers). Nothing may select by them.
-    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
-    pub ignored_labels: Arc<Labels>,
+    /// The labels in the node's own configuration, if they differ from `labels` (workers). Nothing may select by them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ignored_labels: Option<Arc<Labels>>,
     /// The name in the node's own configuration, if the cluster has not accepted it (workers).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ignored_name: Option<Arc<str>>,
@@ -103,7 +103,7 @@ impl Node {
             state: NodeState::Launching,
             reported_epoch: Epoch::default(),
             labels: Default::default(),
-            ignored_labels: Default::default(),
+            ignored_labels: None,
             is_ephemeral_ignored: false,
             ignored_name: None,
             set_labels: Default::default(),
@@ -150,7 +150,7 @@ impl Node {
         self.merged_labels().to_string()
     }
 
-    pub(crate) fn merged_labels(&self) -> Labels {
+    pub fn merged_labels(&self) -> Labels {
         self.labels.merged(&self.set_labels, &[])
     }
 
@@ -273,7 +273,7 @@ pub(crate) struct Identity {
     pub(crate) name: String,
     pub(crate) labels: Labels,
     pub(crate) ignored_name: Option<Arc<str>>,
-    pub(crate) ignored_labels: Labels,
+    pub(crate) ignored_labels: Option<Labels>,
     pub(crate) ephemeral: bool,
     pub(crate) is_ephemeral_ignored: bool,
 }

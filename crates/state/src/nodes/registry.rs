@@ -113,7 +113,7 @@ impl Nodes {
         node.name = identity.name;
         node.ignored_name = identity.ignored_name;
         node.labels = Arc::new(identity.labels);
-        node.ignored_labels = Arc::new(identity.ignored_labels);
+        node.ignored_labels = identity.ignored_labels.map(Arc::new);
         node.ephemeral = identity.ephemeral;
         node.is_ephemeral_ignored = identity.is_ephemeral_ignored;
         node.release.clone_from(&worker.release);

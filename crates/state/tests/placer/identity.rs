@@ -8,7 +8,7 @@ use longshore_state::{
     WorkerNode,
 };
 use longshore_wire::credential::Verifier;
-use longshore_wire::level::{CURRENT, SAFE_CHANGES};
+use longshore_wire::level::{CURRENT, SAFE_CHANGES, SAFE_DEFAULTS};
 use longshore_wire::task::{DesiredNodeState, NodeState};
 use longshore_wire::{Code, Digest, NodeId, RequestId, Role};
 use serde_json::json;
@@ -40,17 +40,29 @@ fn claim(worker: usize, name: &str, labels: &str) -> WorkerNode {
 impl Fixture {
     /// A cluster that `ulm` has joined with the label `kind=shop`.
     fn with_shop() -> Self {
-        let mut fixture = Self::new("keep");
+        Self::with_labelled_shop(CURRENT, "")
+    }
+
+    /// The same at this feature level. The shop's configuration has `labels`.
+    fn with_labelled_shop(level: u32, labels: &str) -> Self {
+        let mut fixture = Self::at_level("keep", level);
         fixture.join(SHOP, "ulm", None).unwrap();
-        fixture.attach(claim(SHOP, "ulm", "")).unwrap();
+        fixture.attach(claim(SHOP, "ulm", labels)).unwrap();
         fixture
+    }
+
+    /// Lists a worker that has no record as waiting, with the ticket that the cluster has kept.
+    fn return_removed(&mut self, worker: usize) {
+        let ticket = Box::new(self.state.auth().removal(id(worker)).unwrap().ticket.clone());
+        self.run(Command::Admission(AdmissionCommand::Wait { node: id(worker), ticket, address: None }));
+        assert!(self.state.auth().admission(id(worker)).unwrap().is_waiting());
     }
 
     fn join(&mut self, worker: usize, name: &str, replaces: Option<usize>) -> Result<(), Code> {
         let credential = format!("own-{worker}");
         let token = format!("token-{}", self.state.applied());
         self.run(Command::CreateToken(join_token(&token, "kind=shop", replaces.map(id))));
-        self.attempt(Command::Join { token, name: name.into(), verifier: verifier(&credential) })?;
+        self.attempt(Command::Join { labels: None, token, name: name.into(), verifier: verifier(&credential) })?;
         self.attempt(Command::BindCredential { credential, node: id(worker) })
     }
 
@@ -88,8 +100,7 @@ impl Fixture {
 
 #[test]
 fn turning_strict_mode_on_adopts_configured_labels_and_changes_no_task() {
-    let mut fixture = Fixture::with_shop();
-    fixture.attach(claim(SHOP, "ulm", "kind=office, core;group=a")).unwrap();
+    let mut fixture = Fixture::with_labelled_shop(CURRENT, "kind=office, core;group=a");
     fixture.run(connected(SHOP, NodeState::Ready));
     fixture.run(start("keyed", "all", "core;group=a"));
     fixture.run(start("racked", "all", "rack=1"));
@@ -103,12 +114,112 @@ fn turning_strict_mode_on_adopts_configured_labels_and_changes_no_task() {
     assert_eq!(fixture.identity(1), "w1: ", "the configured value does not return");
     fixture.run(Command::SetStrict { strict: false });
     assert_eq!(fixture.identity(1), "w1: rack=1");
+    fixture.attach(claim(SHOP, "hq", "backup")).unwrap();
+    assert_eq!(fixture.identity(SHOP), "ulm: core;group=a, kind=shop");
+}
+
+#[test]
+fn joined_worker_keeps_its_name_and_labels_from_the_upgrade_on() {
+    let mut fixture = Fixture::with_labelled_shop(SAFE_DEFAULTS - 1, "");
+    fixture.attach(claim(SHOP, "w1", "gpu, site=ulm")).unwrap();
+    fixture.run(connected(SHOP, NodeState::Ready));
+    fixture.run(start("render", "all", "gpu"));
+    let before = Vec::from_iter(fixture.state.flows().tasks().iter().cloned());
+    assert_eq!(before.len(), 1);
+    fixture.run(Command::SetLevel { level: SAFE_DEFAULTS });
+    assert!(fixture.state.auth().has_current_identity(&claim(SHOP, "w1", "gpu, site=ulm")));
+    for labels in ["database", ""] {
+        fixture.attach(claim(SHOP, "hq", labels)).unwrap();
+        fixture.settle();
+        assert_eq!(fixture.identity(SHOP), "w1: gpu, kind=shop, site=ulm");
+        assert_eq!(fixture.worker(SHOP).ignored_labels.as_ref().unwrap().to_string(), labels);
+    }
+    assert_eq!(Vec::from_iter(fixture.state.flows().tasks().iter().cloned()), before);
+    assert_eq!(fixture.worker(SHOP).group("site"), None, "its own labels are still not trusted");
+
+    fixture.attach(WorkerNode { credential: String::new(), ..claim(2, "renamed", "gpu") }).unwrap();
+    assert_eq!(fixture.identity(2), "renamed: gpu", "a shared credential still describes itself");
+}
+
+#[test]
+fn labels_are_fixed_at_the_join_and_a_held_machine_has_none_of_its_own() {
+    for (hold, expected) in [(false, "gpu"), (true, "")] {
+        let mut fixture = Fixture::new("keep");
+        let mut token = join_token("t", "", None);
+        token.join.as_mut().unwrap().hold = hold;
+        fixture.run(Command::CreateToken(token));
+        let labels = Some("gpu".parse().unwrap());
+        fixture.run(Command::Join { token: "t".into(), name: "pi".into(), labels, verifier: verifier("own-6") });
+        if hold {
+            let ticket = Box::new(fixture.state.auth().ticket(None, "own-6", 1).unwrap());
+            fixture.run(Command::Admission(AdmissionCommand::Wait { node: id(6), ticket, address: None }));
+            fixture.run(Command::Admission(AdmissionCommand::Admit(id(6))));
+        }
+        fixture.run(Command::BindCredential { credential: "own-6".into(), node: id(6) });
+        fixture.attach(claim(6, "hq", "database")).unwrap();
+        assert_eq!(fixture.identity(6), format!("pi: {expected}"));
+        assert_eq!(fixture.worker(6).ignored_name.as_deref(), Some("hq"));
+    }
+}
+
+#[test]
+fn operator_removes_first_the_assigned_label_and_then_the_fixed_one() {
+    let mut fixture = Fixture::with_labelled_shop(CURRENT, "gpu, kind=office");
+    for expected in ["ulm: gpu, kind=office", "ulm: gpu"] {
+        fixture.run(Command::SetLabels {
+            nodes: vec![id(SHOP)],
+            set: "".parse().unwrap(),
+            removed: vec!["kind".into()],
+        });
+        assert!(fixture.state.auth().has_current_identity(&claim(SHOP, "ulm", "gpu, kind=office")));
+        assert_eq!(fixture.identity(SHOP), expected);
+    }
+}
+
+#[test]
+fn removed_worker_registers_only_once_admitted_with_either_kind_of_credential() {
+    let mut fixture = Fixture::with_shop();
+    fixture.run(Command::CreateCredential { verifier: verifier("shared"), holder: None });
+    let shared = WorkerNode { credential: "shared".into(), ..claim(6, "bonn", "") };
+    fixture.attach(shared.clone()).unwrap();
+    for (worker, claim) in [(SHOP, claim(SHOP, "ulm", "")), (6, shared)] {
+        fixture.run(Command::RemoveNode { node: id(worker) });
+        assert_eq!(fixture.attach(claim.clone()), Err(Code::Forbidden));
+        fixture.return_removed(worker);
+        assert_eq!(fixture.attach(claim.clone()), Err(Code::Forbidden));
+        fixture.run(Command::Admission(AdmissionCommand::Admit(id(worker))));
+        fixture.attach(claim).unwrap();
+    }
+}
+
+#[test]
+fn removal_frees_the_name_and_the_removed_worker_returns_under_another() {
+    let mut fixture = Fixture::with_shop();
+    fixture.run(Command::RemoveNode { node: id(SHOP) });
+    fixture.join(6, "ulm", None).unwrap();
+    fixture.attach(claim(6, "ulm", "")).unwrap();
+    fixture.return_removed(SHOP);
+    assert_eq!(fixture.attempt(Command::Admission(AdmissionCommand::Admit(id(SHOP)))), Err(Code::Conflict));
+    let naming = longshore_state::Naming::Name("bonn".into());
+    fixture.run(Command::Admission(AdmissionCommand::AdmitAs { node: id(SHOP), labels: Default::default(), naming }));
+    fixture.attach(claim(SHOP, "ulm", "")).unwrap();
+    assert_eq!(fixture.identity(SHOP), "bonn: kind=shop");
+}
+
+#[test]
+fn removed_worker_that_joins_again_needs_no_admission() {
+    let mut fixture = Fixture::with_shop();
+    fixture.run(Command::RemoveNode { node: id(SHOP) });
+    fixture.run(Command::CreateToken(join_token("again", "", None)));
+    fixture.run(Command::Join { token: "again".into(), name: "ulm".into(), labels: None, verifier: verifier("new") });
+    fixture.run(Command::BindCredential { credential: "new".into(), node: id(SHOP) });
+    fixture.attach(WorkerNode { credential: "new".into(), ..claim(SHOP, "ulm", "") }).unwrap();
 }
 
 #[test]
 fn strict_mode_needs_unique_names() {
     let mut fixture = Fixture::with_shop();
-    fixture.attach(claim(SHOP, "w1", "")).unwrap();
+    fixture.attach(WorkerNode { credential: String::new(), ..claim(2, "w1", "") }).unwrap();
     assert_eq!(fixture.attempt(STRICT), Err(Code::Conflict));
     assert!(!fixture.state.nodes().is_strict() && fixture.worker(1).set_labels.is_empty());
 }
@@ -128,13 +239,14 @@ fn strict_mode_ignores_what_a_worker_says_about_itself_also_after_a_restore() {
 }
 
 #[test]
-fn strict_mode_fixes_a_unique_name_at_the_join() {
+fn join_fixes_a_unique_name() {
     let mut fixture = Fixture::with_shop();
-    fixture.run(STRICT);
-    fixture.join(6, "bonn", None).unwrap();
+    fixture.run(Command::CreateToken(join_token("bonn", "kind=shop", None)));
+    fixture.run(Command::Join { token: "bonn".into(), name: "bonn".into(), labels: None, verifier: verifier("own-6") });
     for taken in ["ulm", "ULM", "c", "bonn"] {
         assert_eq!(fixture.join(7, taken, None), Err(Code::Conflict), "{taken}");
     }
+    fixture.run(Command::BindCredential { credential: "own-6".into(), node: id(6) });
     fixture.attach(claim(6, "hq", "")).unwrap();
     assert_eq!(fixture.identity(6), "bonn: kind=shop");
 }
@@ -166,33 +278,41 @@ fn strict_mode_lets_a_replacement_take_the_name() {
 }
 
 #[test]
-fn strict_mode_readmits_a_worker_that_a_restore_has_lost_as_it_was() {
-    let mut fixture = Fixture::with_shop();
-    fixture.run(STRICT);
-    let saved = fixture.state.clone();
-    fixture.join(6, "bonn", None).unwrap();
-    fixture.attach(claim(6, "bonn", "")).unwrap();
-    let ticket = Box::new(fixture.state.auth().ticket(Some(id(6)), "own-6", 1).unwrap());
-    fixture.state = saved;
-    fixture.run(Command::Admission(AdmissionCommand::Wait { node: id(6), ticket, address: None }));
-    fixture.run(Command::Admission(AdmissionCommand::AdmitWithLabels { node: id(6), labels: "till".parse().unwrap() }));
-    fixture.attach(claim(6, "hq", "backup")).unwrap();
-    assert_eq!(fixture.identity(6), "bonn: kind=shop, till");
+fn worker_that_a_restore_has_lost_is_readmitted_as_it_was() {
+    for (strict, expected) in [(false, "bonn: gpu, kind=shop, till"), (true, "bonn: kind=shop, till")] {
+        let mut fixture = Fixture::with_shop();
+        fixture.run(Command::SetStrict { strict });
+        let saved = fixture.state.clone();
+        fixture.join(6, "bonn", None).unwrap();
+        fixture.attach(claim(6, "bonn", "gpu")).unwrap();
+        let ticket = Box::new(fixture.state.auth().ticket(Some(id(6)), "own-6", 1).unwrap());
+        fixture.state = saved;
+        fixture.run(Command::Admission(AdmissionCommand::Wait { node: id(6), ticket, address: None }));
+        fixture.run(Command::Admission(AdmissionCommand::AdmitWithLabels {
+            node: id(6),
+            labels: "till".parse().unwrap(),
+        }));
+        fixture.attach(claim(6, "hq", "backup")).unwrap();
+        assert_eq!(fixture.identity(6), expected);
+    }
 }
 
 #[test]
 fn labels_outlive_expiry_and_removal() {
     for removal in [Command::RemoveExpiredWorkers { workers: vec![id(6)] }, Command::RemoveNode { node: id(6) }] {
-        for (strict, expected) in [(false, "hq: kind=shop, site=bonn"), (true, "bonn: kind=shop, site=bonn")] {
+        for (strict, expected) in [(false, "bonn: gpu, kind=shop, site=bonn"), (true, "bonn: kind=shop, site=bonn")] {
             let mut fixture = Fixture::new("keep");
             fixture.run(Command::SetStrict { strict });
             fixture.join(6, "bonn", None).unwrap();
-            fixture.attach(WorkerNode { ephemeral: true, ..claim(6, "bonn", "") }).unwrap();
+            fixture.attach(WorkerNode { ephemeral: true, ..claim(6, "bonn", "gpu") }).unwrap();
             fixture.label(6, "site=bonn");
             fixture.run(connected(6, NodeState::NotConnected));
             fixture.run(removal.clone());
             assert!(fixture.state.nodes().node(id(6)).is_none());
-            fixture.attach(claim(6, "hq", "kind=office")).unwrap();
+            if matches!(removal, Command::RemoveNode { .. }) {
+                fixture.run(Command::Admission(AdmissionCommand::Admit(id(6))));
+            }
+            fixture.attach(claim(6, "hq", "backup, kind=office")).unwrap();
             assert_eq!(fixture.identity(6), expected);
         }
     }
@@ -215,6 +335,7 @@ fn worker_takes_neither_the_name_nor_the_id_of_a_control_node() {
     fixture.attach(claim(SHOP, "c", "")).unwrap();
     assert_eq!(fixture.identity(SHOP), "ulm: kind=shop");
     fixture.run(Command::RemoveNode { node: id(SHOP) });
+    fixture.run(Command::Admission(AdmissionCommand::Admit(id(SHOP))));
     fixture.attach(claim(SHOP, "c", "")).unwrap();
     assert_eq!(fixture.identity(SHOP), "ulm: kind=shop");
     let impostor = WorkerNode { node: NodeId::from_u128(1), ..claim(6, "x", "") };

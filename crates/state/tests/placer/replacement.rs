@@ -50,7 +50,7 @@ fn token(new: usize, old: usize, uses: u32) -> Command {
 }
 
 fn join(worker: usize, name: &str) -> Command {
-    Command::Join { token: spare(worker), name: name.into(), verifier: verifier(worker) }
+    Command::Join { labels: None, token: spare(worker), name: name.into(), verifier: verifier(worker) }
 }
 
 fn register_spare(worker: usize) -> Command {
@@ -174,7 +174,7 @@ fn rejected_and_repeated_joins_use_the_token_once() {
     fixture.run(join(9, "w1"));
     fixture.run(join(9, "w1"));
     fixture.connect_spare(9);
-    let second_use = Command::Join { token: spare(9), name: "w1".into(), verifier: verifier(7) };
+    let second_use = Command::Join { labels: None, token: spare(9), name: "w1".into(), verifier: verifier(7) };
     assert_eq!(fixture.rejection(second_use), Code::Forbidden);
     assert_eq!(fixture.rejection(join(8, "w1")), Code::Conflict);
 }

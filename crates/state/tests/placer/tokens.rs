@@ -69,7 +69,8 @@ fn used_up_tokens_are_pruned_and_valid_ones_exceed_the_old_limit() {
     for number in 0..110 {
         let name = format!("join-{number}");
         create(&mut state, join_token(&name, "", None)).unwrap();
-        commit(&mut state, Command::Join { verifier: verifier(&name), token: name.clone(), name }).unwrap();
+        commit(&mut state, Command::Join { labels: None, verifier: verifier(&name), token: name.clone(), name })
+            .unwrap();
     }
     for number in 0..1100 {
         create(&mut state, token(&format!("site-{number}"))).unwrap();

@@ -263,7 +263,8 @@ impl Runner {
             "secret" => secrets::command(line),
             "revoke-token" => Command::RevokeToken { name: first },
             "join" => {
-                Command::Join { token: first, name: line.word(2).into(), verifier: verifier(line.option("as"), line) }
+                let (name, verifier) = (line.word(2).into(), verifier(line.option("as"), line));
+                Command::Join { token: first, name, labels: None, verifier }
             }
             "bind" => Command::BindCredential { credential: first, node: self.id(line.word(2)) },
             _ => return self.flow_command(line),

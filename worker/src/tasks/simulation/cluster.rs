@@ -163,7 +163,7 @@ pub(super) fn join(host: &Host, replaces: Option<NodeId>) -> [Command; 5] {
     let runtimes = vec!["exec".to_owned(), "compose".to_owned()];
     [
         Command::CreateToken(token),
-        Command::Join { token: credential.clone(), name: name.clone(), verifier },
+        Command::Join { labels: None, token: credential.clone(), name: name.clone(), verifier },
         Command::BindCredential { credential: credential.clone(), node },
         Command::RegisterWorker(WorkerNode { node, name, runtimes, credential, secret: 1, ..WorkerNode::default() }),
         Command::SetWorkerLevel { node, boot: RequestId::default(), level },

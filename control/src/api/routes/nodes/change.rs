@@ -96,7 +96,9 @@ fn with_ended_tasks(mut described: nodes::Node, before: &State, node: &Node, cha
     let Some(old) = before.nodes().node(node.id).filter(|_| !change.labels.is_empty()) else { return described };
     described.ended_instances = before.flows().tasks_ended_by_labels(old, node).map(|it| it.instance.clone()).collect();
     if !described.ended_instances.is_empty() || before.flows().labels_lose_site_dir(old, node) {
-        described.undo_labels = change.labels.keys().map(|name| old.set_labels.edit_for(name)).collect();
+        // A label that the worker had joined with is gone if the change has removed it.
+        let former = |name| if old.labels.get(name) == node.labels.get(name) { &old.set_labels } else { &old.labels };
+        described.undo_labels = change.labels.keys().map(|name| former(name).edit_for(name)).collect();
     }
     described
 }

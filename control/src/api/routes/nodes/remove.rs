@@ -4,10 +4,11 @@ use crate::api::views::nodes::MAX_LISTED;
 use crate::api::views::outbox;
 use crate::api::{Api, Context};
 use crate::clock::now_ms;
-use longshore_api::Consistency;
 use longshore_api::nodes::{self, RemoveNodeQuery, RemovedNode};
+use longshore_api::{Consent, Consents, Consistency, Danger};
 use longshore_http::{Input, Problem};
 use longshore_state::{AdmissionCommand, AdmissionStatus, Command, ExposedSecret, Node, State};
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::task::NodeState;
 use longshore_wire::{Code, Failure, NodeId, TaskId};
 use std::time::Duration;
@@ -17,10 +18,9 @@ use tokio::time::timeout;
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Removes a node (both roles, if its machine has two), or a worker that has no record but could return.
-pub(super) async fn remove(
-    api: Api,
-    Input { path: [name], query, .. }: Input<1, RemoveNodeQuery>,
-) -> Result<RemovedNode, Problem> {
+pub(super) async fn remove(api: Api, input: Input<1, RemoveNodeQuery>) -> Result<RemovedNode, Problem> {
+    let consents = input.consents().with(Consent::Force, input.query.force);
+    let Input { path: [name], query, .. } = input;
     let state = api.read(Consistency::Linearizable).await?;
     let must_revoke = query.revoke || state.nodes().is_strict();
     if state.nodes().find_node(&name).is_err_and(|failure| failure.code == Code::NotFound) {
@@ -49,20 +49,22 @@ pub(super) async fn remove(
     }
     let machine = state.nodes().find_machine(&name)?;
     if query.revoke {
-        return Ok(lock_out(&api, &state, check_revocable(&state, &machine)?, &query).await?);
+        return Ok(lock_out(&api, &state, check_revocable(&state, &machine)?, consents).await?);
     }
     let mut response = RemovedNode::default();
     // Check both roles first, so that neither is removed unless both can be. The response describes the last one, which
     // is the worker.
     for node in &machine {
-        response = removal_response(node.id, &node.name, &check_removal(&state, node, query.force)?);
+        check_removable(&state, node)?;
+        consents.check(data_dangers(&state, node).into_iter().chain(running_danger(&state, node)))?;
+        response = removal_response(node.id, &node.name, &unfinished_tasks(&state, node.id));
     }
     response.outbox_warning = machine.iter().find_map(|node| outbox::node_warning(&state, node));
     for node in machine {
         // Revoke first: if the request fails in between, the worker is still there to be removed again.
         if must_revoke && !node.is_control() {
             response.revoked_credentials = revoke_credentials(&api, &state, node.id).await?;
-        } else {
+        } else if node.is_control() || state.level() < SAFE_DEFAULTS {
             response.valid_credentials.extend(state.auth().valid_credentials_of(node.id));
         }
         api.group.propose_one(Command::RemoveNode { node: node.id }).await?;
@@ -87,7 +89,7 @@ async fn remove_absent(
     }
     if query.revoke || state.nodes().is_strict() {
         response.revoked_credentials = revoke_credentials(api, state, worker.id).await?;
-    } else {
+    } else if state.level() < SAFE_DEFAULTS {
         response.valid_credentials = state.auth().valid_credentials_of(worker.id);
     }
     let was_admitted = state.auth().admission(worker.id).is_none_or(|entry| !entry.ticket.is_held());
@@ -100,38 +102,34 @@ async fn remove_absent(
     Ok(response)
 }
 
-/// Revokes a worker's credentials at once, and removes it unless it may still hold a lease. Without `force`, a worker with
-/// pinned data keeps its record, so that a spare can take its place and no instance starts empty.
-async fn lock_out(
-    api: &Context,
-    before: &State,
-    worker: &Node,
-    query: &RemoveNodeQuery,
-) -> Result<RemovedNode, Failure> {
+/// Revokes a worker's credentials at once, and removes it unless it may still hold a lease. This is never refused.
+/// Instead, a worker whose data the caller has not given up keeps its record, so that a spare can take its place.
+async fn lock_out(api: &Context, before: &State, worker: &Node, consents: Consents) -> Result<RemovedNode, Failure> {
     let revoked_credentials = revoke_credentials(api, before, worker.id).await?;
     let is_gone = |state: &State| state.nodes().node(worker.id).is_none_or(Node::is_disconnected);
     let _ = timeout(DISCONNECT_TIMEOUT, api.group.changed().wait_for(|()| is_gone(&api.group.state()))).await;
     let mut pinned =
         Vec::from_iter(before.flows().data().instances_pinned_to(worker.id).iter().map(ToString::to_string));
-    if query.force {
+    if consents.contains(Consent::Empty) {
         pinned.clear();
     }
-    let pending = if !pinned.is_empty() {
+    let kept = consents.check(data_dangers(before, worker)).err();
+    let pending = if kept.is_some() {
         None
     } else if is_gone(&api.group.state()) {
         api.group.propose_one(Command::RemoveNode { node: worker.id }).await.err().map(|failure| failure.message)
     } else {
         Some(format!("the session of '{}' has not been closed yet", worker.name))
     };
-    let unfinished = before.flows().tasks().on(worker.id).filter(|task| !task.state().is_final());
     Ok(RemovedNode {
-        removed: pending.is_none() && pinned.is_empty(),
+        removed: pending.is_none() && kept.is_none(),
+        dangers: kept.map(|refusal| refusal.dangers().to_vec()).unwrap_or_default(),
         pending,
         pinned,
         outbox_warning: outbox::node_warning(before, worker),
         revoked_credentials,
         secrets: before.flows().resolver().exposed_secrets(worker).iter().map(describe_secret).collect(),
-        ..removal_response(worker.id, &worker.name, &Vec::from_iter(unfinished.map(|task| &task.id)))
+        ..removal_response(worker.id, &worker.name, &unfinished_tasks(before, worker.id))
     })
 }
 
@@ -178,11 +176,10 @@ fn removal_response(id: NodeId, name: &str, tasks: &[&TaskId]) -> RemovedNode {
     RemovedNode { id: id.to_string(), name: name.to_owned(), removed: true, may_still_run, ..RemovedNode::default() }
 }
 
-/// Checks that a node may be removed, and returns its tasks that may still run.
-fn check_removal<'a>(state: &'a State, node: &Node, force: bool) -> Result<Vec<&'a TaskId>, Failure> {
+/// Checks that a node cannot be running, as far as the cluster can tell.
+fn check_removable(state: &State, node: &Node) -> Result<(), Failure> {
     if (node.is_control() && node.alive) || (node.is_worker() && !node.is_disconnected()) {
-        let mut message =
-            format!("cannot remove node '{}': it is connected and would register again; stop it first", node.name);
+        let mut message = format!("cannot remove node '{}': it is connected; stop it first", node.name);
         if let Some(other) =
             state.nodes().other_role(node).filter(|other| state.nodes().node_state(other) == NodeState::NotConnected)
         {
@@ -190,28 +187,35 @@ fn check_removal<'a>(state: &'a State, node: &Node, force: bool) -> Result<Vec<&
         }
         return Err(Failure::new(Code::Conflict, message));
     }
-    state.flows().leases().check_no_leases(node, now_ms())?;
-    // A disconnected worker may still be running the tasks that it last reported.
-    let unfinished: Vec<&TaskId> =
-        state.flows().tasks().on(node.id).filter(|task| !task.state().is_final()).map(|task| &task.id).collect();
-    if !force && !unfinished.is_empty() {
-        let message = format!(
-            "worker '{}' is not connected, and its tasks may still run there: {}. Reconnect the worker and stop them, \
-             or turn that machine off and remove it with --force (force=true)",
-            node.name,
-            format_task_list(&unfinished)
-        );
-        return Err(Failure::new(Code::Conflict, message));
+    state.flows().leases().check_no_leases(node, now_ms())
+}
+
+/// The tasks that a disconnected worker may still be running.
+fn unfinished_tasks(state: &State, worker: NodeId) -> Vec<&TaskId> {
+    state.flows().tasks().on(worker).filter(|task| !task.state().is_final()).map(|task| &task.id).collect()
+}
+
+/// The danger of forgetting tasks that may still run.
+fn running_danger(state: &State, node: &Node) -> Option<Danger> {
+    let tasks = unfinished_tasks(state, node.id);
+    let mut text =
+        format!("unless its machine is off, the tasks of '{}' may still run: {}", node.name, format_task_list(&tasks));
+    if outbox::may_hold_unreported_records(state, node) {
+        text += ", and records that they have stored in its outbox since it was last connected stay on its disk";
     }
-    if !force && let Some(instance) = state.flows().data().instances_pinned_to(node.id).first() {
-        let message = format!(
-            "the instance '{instance}' is pinned to worker '{}', which has its data; --force (force=true) releases the pin, and \
-             the instance starts without that data",
-            node.name
-        );
-        return Err(Failure::new(Code::Conflict, message));
-    }
-    Ok(unfinished)
+    (!tasks.is_empty()).then(|| Danger::new(Consent::Force, text))
+}
+
+/// The dangers of giving up what is on a worker's disk.
+fn data_dangers(state: &State, node: &Node) -> Vec<Danger> {
+    let pinned = state.flows().data().instances_pinned_to(node.id).into_iter().map(|instance| {
+        Danger::new(
+            Consent::Empty,
+            format!("{instance} would start without its data, which is pinned to '{}'", node.name),
+        )
+    });
+    let backlog = outbox::node_warning(state, node).filter(|_| !state.outboxes().on(node.id).is_empty());
+    pinned.chain(backlog.map(|text| Danger::new(Consent::Purge, text))).collect()
 }
 
 /// Lists the first [`MAX_LISTED`] tasks, followed by the number of remaining ones.

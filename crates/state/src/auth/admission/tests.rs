@@ -281,8 +281,17 @@ fn largest_ticket_fits_into_a_handshake() {
     let secret = StoredSecret { number: u32::MAX, verifier: verifier.clone(), created_ms: u64::MAX, retired_ms: None };
     let labels = Some(format!("a={}", "x".repeat(longshore_wire::labels::MAX_LABELS_BYTES - 2)).parse().unwrap());
     let succession = Some(crate::Succession { predecessors: vec![worker(); MAX_PREDECESSORS], standby: true });
-    let ticket =
-        Ticket { node: Some(worker()), name, secret, own: Some(verifier), bound: true, labels, succession, hold: None };
+    let ticket = Ticket {
+        node: Some(worker()),
+        name,
+        secret,
+        own: Some(verifier),
+        bound: true,
+        labels,
+        configured_labels: None,
+        succession,
+        hold: None,
+    };
     let size = longshore_wire::encode(&ticket).len() + SEAL_BYTES;
     assert!(size <= longshore_wire::handshake::MAX_TICKET_BYTES, "{size}");
 }
@@ -328,7 +337,12 @@ fn held_machine_cannot_register_unless_its_admission_stands() {
         login: None,
     };
     fixture.apply(&Command::CreateToken(token));
-    fixture.apply(&Command::Join { token: "image".into(), name: "pi".into(), verifier: verifier("pi", 2, 5) });
+    fixture.apply(&Command::Join {
+        labels: None,
+        token: "image".into(),
+        name: "pi".into(),
+        verifier: verifier("pi", 2, 5),
+    });
     let ticket = fixture.state.auth().ticket(None, "pi", 1).unwrap();
     assert!(fixture.present(&ticket));
     // The list has another id than the worker, as after a repeated `join`.

@@ -40,6 +40,9 @@ pub struct Ticket {
     /// The labels that the cluster had set on the worker. `None` in a ticket from below feature level 9.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub labels: Option<Labels>,
+    /// The configured labels that the cluster had accepted for good. From feature level 14.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub configured_labels: Option<Labels>,
     /// Set if the worker has replaced another machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub succession: Option<Succession>,
@@ -51,7 +54,7 @@ pub struct Ticket {
 impl Ticket {
     /// Whether two tickets are for the same worker and secret.
     pub(super) fn has_same_identity(&self, other: &Self) -> bool {
-        let Self { node, name, secret, own, bound, labels: _, succession: _, hold: _ } = self;
+        let Self { node, name, secret, own, bound, labels: _, configured_labels: _, succession: _, hold: _ } = self;
         (node, name, secret, own, bound) == (&other.node, &other.name, &other.secret, &other.own, &other.bound)
     }
 }
@@ -76,7 +79,8 @@ impl Auth {
         let labels = self.ticket_labels(node, &credential.name).cloned();
         let succession = self.ticket_succession(node, &credential.name);
         let bound = credential.holder.is_some();
-        Some(Ticket { node, name, secret, own, bound, labels, succession, hold: credential.hold })
+        let configured_labels = self.fixed_labels(node, &credential.name).cloned();
+        Some(Ticket { node, name, secret, own, bound, labels, configured_labels, succession, hold: credential.hold })
     }
 
     /// The labels that a worker's ticket records: those that the cluster has set, or that its join token is about to
@@ -158,6 +162,9 @@ impl Auth {
             credential.holder = Some(Holder::Node(node));
         }
         credential.hold = ticket.hold.and(Some(Hold::Admitted));
+        if ticket.bound && credential.configured_labels.is_none() {
+            credential.configured_labels.clone_from(&ticket.configured_labels);
+        }
         // A secret that was not added above takes the number of the preceding valid one, and is retired with it.
         let preceding = credential.valid_secrets().filter(|valid| valid.created_ms <= secret.created_ms).last();
         let number = preceding.or(credential.valid_secrets().next()).map_or(next, |valid| valid.number);
