@@ -245,7 +245,9 @@ class Cluster:
 
     def join(self, name: str, token: str) -> dict[str, str]:
         """Redeems a join token, and returns the settings with which the worker authenticates."""
-        joined = self.json(f"join {self.uri()} --token {token} --name {name} --dir joined-{name}")
+        # The labels that `launch` configures count only if the machine joins with them, which a held one cannot.
+        labels = "" if ":hold+" in token else f"--labels 'edge;site={name}'"
+        joined = self.json(f"join {self.uri()} --token {token} --name {name} {labels} --dir joined-{name}")
         return {"auth.credential": joined["credential"], "auth.secret_file": f"joined-{name}/worker.secret"}
 
     def wait_level(self, level: int) -> None:
