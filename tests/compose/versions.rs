@@ -79,7 +79,8 @@ fn a_mounted_file_gets_its_permissions_and_a_missing_env_file_stops_the_apply() 
         [("compose.yaml", &*project), ("app.toml", app), ("keys/ro.key", "a"), ("keys/public", "b"), ("rw.key", "c")];
     assert_applied(fleet.apply(&files, &["--dry-run"]), false, &["needs the env_file 'db.env'"]);
     fleet.engine.shell("chmod 600 stack/keys/ro.key");
-    assert_applied(fleet.apply(&[("db.env", "")], &["--dry-run"]), true, &["add permissions.\"keys/ro.key\""]);
+    assert_applied(fleet.apply(&[("db.env", "")], &[]), true, &[]);
+    assert_eq!(fleet.exec("db", "stat -c %a:%u /keys/ro.key"), "600:0");
 
     let with = |names: &[&str]| {
         let lines = names.iter().map(|name| format!("permissions.'{name}' = {{ mode = '600', owner = '999:998' }}\n"));

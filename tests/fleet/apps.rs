@@ -7,5 +7,6 @@ mod examples;
 mod guards;
 mod isolation;
 mod large;
+mod packing;
 mod uploads;
 mod usage;

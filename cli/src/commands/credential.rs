@@ -223,7 +223,7 @@ pub(crate) fn generate_name(role: Role, node: Option<&str>) -> anyhow::Result<St
     let node: String = node.unwrap_or_default().chars().filter(is_allowed).take(40).collect();
     let random = Secret::generate();
     let stem = if node.is_empty() { role.name().to_owned() } else { format!("{}-{node}", role.name()) };
-    Ok(format!("{stem}-{}", random.text().get(..NAME_SUFFIX_LEN).unwrap_or_default()))
+    Ok(format!("{stem}-{}", &random.text()[random.text().len() - NAME_SUFFIX_LEN..]))
 }
 
 #[cfg(test)]

@@ -145,7 +145,9 @@ pub fn find_in_site_file<'a>(path: &str, text: &'a str) -> Vec<Finding<'a>> {
         && !text.contains(['=', '{', '#'])
         && (is_credential_name(file_name) || path.contains("/secrets/"));
     let mut found = Vec::new();
-    for (index, line) in text.lines().enumerate() {
+    // With a lone carriage return as the line ending, the first key would stand for all values.
+    let lines = text.lines().enumerate().flat_map(|(index, line)| line.split('\r').map(move |line| (index, line)));
+    for (index, line) in lines {
         let is_value = (is_key || is_bare_value) && !line.trim().is_empty() && !line.starts_with('#');
         if is_value || line_has_credential(line) {
             let key = key_of(line).filter(|_| !is_value && !text.contains("PRIVATE KEY"));

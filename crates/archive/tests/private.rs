@@ -184,7 +184,7 @@ fn a_password_in_a_sites_directory_is_refused_unless_it_is_plain() {
     let files = [("app.toml", SITES_APP), (".env", "PIN=sample"), ("sites/ulm/.env", "PIN=sample\r\nVAT=7")];
     let Some(checkout) = Checkout::of_project("env_file: .env", &files) else { return };
     checkout.pack().unwrap();
-    checkout.write("sites/ulm/.env", "VAT=7\nexport TILL_KEY=left\n");
+    checkout.write("sites/ulm/.env", "VAT=7\nA=1\rexport TILL_KEY=left\n");
     checkout.write("sites/ulm/secrets/db.txt", "hunter2\n");
     checkout.write("sites/ulm/tls.p12", b"\x30\0");
     assert!(checkout.refusal().starts_with("sites/ulm/.env:2, ") && !checkout.refusal().contains("hunter2"));

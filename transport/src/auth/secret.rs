@@ -79,10 +79,14 @@ impl Secret {
         Ok(Self { text: validate(bytes, None)?, file: None })
     }
 
-    /// Generates a secret of 32 random bytes, encoded as 64 hexadecimal digits.
+    /// Generates a secret of 32 random bytes, encoded as 64 hexadecimal digits. Packing and secret scanners
+    /// recognize it by its prefix.
     pub fn generate() -> Self {
         let digits = |number: u128| Zeroizing::new(format!("{number:032x}"));
-        Self { text: Zeroizing::new([digits(rand::random()).as_str(), &digits(rand::random())].concat()), file: None }
+        Self {
+            text: Zeroizing::new(["lsn_", digits(rand::random()).as_str(), &digits(rand::random())].concat()),
+            file: None,
+        }
     }
 
     /// Returns the plaintext, for writing to a file. Never log it or pass it as a command-line argument.
@@ -131,7 +135,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("worker.secret");
         let secret = Secret::generate();
-        assert_eq!(secret.text().len(), 64);
+        assert_eq!(secret.text().len(), 68);
         std::fs::write(&path, format!("{}\r\n", secret.text())).unwrap();
         assert_eq!(Secret::from_file(&path).unwrap().text(), secret.text());
         assert_ne!(Secret::generate().text(), secret.text());
