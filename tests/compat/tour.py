@@ -13,6 +13,10 @@ from shapes import missing_entries, shape
 
 # From this level on, the tour need not wait ten seconds for each rollout.
 MIN_READY_LEVEL = 11
+# Since 0.10.0, these steps must say what they mean. Every release that runs them has these arguments.
+ADDED_ARGUMENTS = {
+    "flow start shop/fails --name bad --where name=w1 --arg room=1": " --app-version 2",
+}
 TXN = {
     "if": [{"key": "t/a", "exists": True}, {"key": "t/none", "absent": True}],
     "then": [{"put": "t/b", "value": "2"}, {"get": "t/a"}, {"delete": "t/b"}],
@@ -71,8 +75,7 @@ class Tour:
         self.shapes, self.failures = {}, []
 
     def run(self):
-        for part in (self.keys, self.access, self.flows, self.flow_routes, self.fleet, self.nodes, self.local):
-            part()
+        first = (self.keys, self.access, self.flows, self.flow_routes, self.fleet, self.nodes, self.local)
         # Later releases only append steps, so that earlier steps always see the same cluster state.
         later = [(5, self.topics), (5, self.operations), (8, self.secrets_and_apply), (8, self.contexts)]
         later += [(9, self.queue), (9, self.services_and_outbox), (9, self.changes_and_data)]
@@ -80,9 +83,13 @@ class Tour:
         later += [(11, self.versions_and_freeze), (11, self.maintenance), (11, self.logins)]
         later += [(12, self.problems_and_site), (12, self.projects), (12, self.absent_worker), (12, self.logouts)]
         later += [(13, self.labels_and_lost_tasks), (13, self.site_dirs)]
-        for since, part in later:
-            if since <= self.level:
+        try:
+            for part in (*first, *(part for since, part in later if since <= self.level)):
                 part()
+        except AssertionError as error:
+            # A step that has failed is the likely cause.
+            error.add_note("\n".join(self.failures))
+            raise
         assert not self.failures, "\n".join(self.failures)
         assert self.expected is None or self.expected.keys() == self.shapes.keys(), (
             "the steps changed; re-record `interface`"
@@ -102,6 +109,7 @@ class Tour:
         at = self.responder(step)
         if self.level >= MIN_READY_LEVEL and step.startswith(("flow upgrade web", "flow rollback web")):
             step += " --min-ready 0s"
+        step += ADDED_ARGUMENTS.get(line, "")
         if step[0].isupper():
             socket = self.names["socket"] if step.startswith("APP ") else self.cluster.nodes[at].socket
             with call(socket, step.removeprefix("APP "), body) as response:
