@@ -356,7 +356,8 @@ class Upgrades(unittest.TestCase):
     )
     def test_a_mounted_app_socket_outlasts_an_upgrade(self):
         def has_current_socket():
-            sockets = cluster.dir.glob("w1/s/*/app.sock")
+            # From 0.9.0 on, the container has a socket of its launcher, which lies beside the worker's.
+            sockets = (path for path in cluster.dir.glob("w1/s/*/*") if path.is_socket())
             mounted = docker.shell("docker exec $(docker ps -q) stat -c %i /app.sock || true")
             return mounted.strip() in [str(socket.stat().st_ino) for socket in sockets]
 
