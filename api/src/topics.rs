@@ -31,6 +31,8 @@ routes! {
     /// Deletes a topic with its records and groups.
     DELETE: DELETE "/v1/topics/{topic}", Operate, (crate::Empty, ()) -> Json<TopicName>;
     /// Changes a topic's retention.
+    ///
+    /// Needs the consent `purge` if stored records would be dropped at once or within a day.
     SET_RETENTION: PUT "/v1/topics/{topic}/retention", Operate, ((), Json<Retention>) -> Json<TopicName>;
     /// Appends a record or a batch.
     ///
@@ -45,6 +47,8 @@ routes! {
     /// Commits offsets of a consumer group, creating the group if necessary.
     COMMIT: PUT "/v1/topics/{topic}/groups/{group}", Operate, (crate::Empty, Json<Commit>) -> Json<GroupName>,
         dedup(), app_socket();
+    /// Gives a consumer group to an app, creating the group if necessary. No other app may then commit for it.
+    ASSIGN_GROUP: PUT "/v1/topics/{topic}/groups/{group}/owner", Operate, ((), Json<GroupOwner>) -> Json<GroupName>;
     /// Deletes a consumer group.
     DELETE_GROUP: DELETE "/v1/topics/{topic}/groups/{group}", Operate, ((), ()) -> Json<GroupName>;
     /// Shows the size of all topics and their quota.
@@ -90,6 +94,12 @@ requests! {
         /// Rejects the commit unless the topic has this id, because the offsets mean nothing in a recreated topic.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub topic_id: Option<u64>,
+    }
+
+    /// The new owner of a consumer group.
+    pub struct GroupOwner {
+        /// The app, which must be deployed.
+        pub app: String,
     }
 
     /// A group's new offset in one partition.

@@ -9,6 +9,7 @@
 //! leases     state + clock ─────────────────────▶ RevokeLease
 //! ephemeral  state + clock ─────────────────────▶ RemoveExpiredWorkers
 //! retention  state + clock ─────────────────────▶ Expire
+//! quotas     state + memory of voters ──────────▶ SetDefaultQuotas
 //! level      state + group ─────────────────────▶ SetLevel
 //! problems   state + diagnostics + clock ───────▶ Problem
 //! webhooks   events + scans ────────────────────▶ HTTP POST, Webhook
@@ -27,6 +28,7 @@ mod members;
 mod owners;
 mod placement;
 mod problems;
+mod quotas;
 mod retention;
 mod webhooks;
 
@@ -87,6 +89,7 @@ impl LeaderContext {
         lifecycle.spawn("lease loop", leases::run(self.clone()));
         lifecycle.spawn("ephemeral workers loop", ephemeral::run(self.clone()));
         lifecycle.spawn("topic retention loop", retention::run(self.clone()));
+        lifecycle.spawn("quota loop", quotas::run(self.clone()));
         lifecycle.spawn("feature level loop", level::run(self.clone()));
         let (announced, scans) = watch::channel(());
         lifecycle.spawn("problem loop", problems::run(self.clone(), problems, announced));

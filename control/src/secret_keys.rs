@@ -7,7 +7,6 @@
 mod rotation;
 mod wrapping;
 
-pub(crate) use wrapping::SECRET_KEY_WRAP;
 pub use wrapping::unwrap_keys;
 
 use crate::consensus::Group;

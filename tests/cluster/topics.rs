@@ -2,6 +2,7 @@
 
 mod app_socket;
 mod chat;
+mod defaults;
 mod faults;
 mod full_disk;
 mod outbox;

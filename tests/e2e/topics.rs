@@ -61,7 +61,9 @@ fn lines_are_read_in_order(node: &SingleNode) {
         let read = cli.run(&["topic", "read", "log", "--group", group, "--limit", "1"]);
         assert!(read.status.success() && stderr(&read).contains("has no group") == warns, "{read:?}");
     }
-    assert!(stderr(&cli.run(&["topic", "update", "log", "--keep", "7"])).contains("dropped: 11997, retained: 7"));
+    assert!(
+        stderr(&cli.run(&["topic", "update", "log", "--keep", "7", "--purge"])).contains("dropped: 11997, retained: 7")
+    );
     cli.text(&["topic", "delete", "log"]);
     let again = cli.run(&["topic", "delete", "log"]);
     assert!(again.status.code() == Some(3) && !stderr(&again).contains("create"), "{again:?}");
@@ -75,7 +77,7 @@ fn retention_leaves_a_gap(node: &SingleNode) {
     append_from_stdin(node, "short", b"a\nb\nc\n");
     let read = cli.run(&["topic", "read", "short", "--from", "0"]);
     assert!(read.stdout == b"b\nc\n" && stderr(&read).contains("gap in partition 0"), "{read:?}");
-    cli.text(&["topic", "update", "short", "--keep", "1ms"]);
+    cli.text(&["topic", "update", "short", "--keep", "1ms", "--purge"]);
     let gap = [json!({"gap": {"partition": 0, "from": 0, "to": 3, "reason": "retention"}})];
     wait_for("records to expire", || {
         let found = read_records(cli, &["short", "--from", "0"]);

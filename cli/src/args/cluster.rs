@@ -24,7 +24,7 @@ pub enum Cluster {
     Leave,
     /// Show or set the size quota of the key-value store
     Quota {
-        /// The new quota, for example 512MiB or 2GiB; `default` is 1GiB
+        /// The new quota, for example 512MiB or 2GiB; `default` is up to 1GiB, as the control nodes' memory allows
         #[arg(value_parser = parse_quota)]
         size: Option<LimitArg<u64>>,
     },

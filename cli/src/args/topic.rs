@@ -32,7 +32,7 @@ pub enum Topic {
         #[command(flatten)]
         read_options: ReadOptions,
     },
-    /// Change a topic's retention; records outside the new retention are deleted
+    /// Change a topic's retention
     Update {
         /// Name of the topic
         #[arg(value_parser = parse_topic_name)]
@@ -40,6 +40,9 @@ pub enum Topic {
         /// Retention: an age (7d), a size (1GiB), a number of records, `consumed` or `all`
         #[arg(long)]
         keep: String,
+        /// Delete the records that are outside the new retention
+        #[arg(long)]
+        purge: bool,
     },
     /// Delete a topic, including its records and consumer groups
     Delete {
@@ -53,6 +56,16 @@ pub enum Topic {
     Read(Read),
     /// Set the offsets of a consumer group, creating the group if needed
     Commit(Commit),
+    /// Give a consumer group to an app, creating the group if needed; no other app may then commit for it
+    Assign {
+        /// Name of the topic
+        #[arg(value_parser = parse_topic_name)]
+        topic: String,
+        /// Name of the consumer group
+        group: String,
+        /// Name of the app
+        app: String,
+    },
     /// Delete a consumer group
     DeleteGroup {
         /// Name of the topic

@@ -8,9 +8,10 @@ use crate::common::advise_local;
 use crate::error::CliError;
 use crate::output::warn;
 use crate::output::{self, Format, Table};
+use longshore_api::Consent;
 use longshore_api::topics::{
-    self, CommitOffset, GapReason, NewTopic, RecordGap, RecordLine, RecordsQuery, Retention, TopicQuota, TopicSummary,
-    TopicsQuery,
+    self, CommitOffset, GapReason, GroupOwner, NewTopic, RecordGap, RecordLine, RecordsQuery, Retention, TopicQuota,
+    TopicSummary, TopicsQuery,
 };
 
 /// Runs a `longshore topic` subcommand.
@@ -19,10 +20,6 @@ pub(crate) async fn topic(remote: &Remote, command: Topic) -> anyhow::Result<()>
     match command {
         Topic::Create { topic, partitions, keep } => {
             let response = api.call(topics::CREATE, [&topic]).body(&NewTopic { partitions, keep }).await?;
-            // The default quota may already be too large. The topic exists even if this request fails.
-            if let Ok(usage) = api.call(topics::QUOTA, []).without_retries().await {
-                warn(usage.warning.as_deref());
-            }
             remote.print(&response, |_| output::line(&format!("topic '{topic}' is ready")))
         }
         Topic::List { read_options: reading } => {
@@ -34,7 +31,7 @@ pub(crate) async fn topic(remote: &Remote, command: Topic) -> anyhow::Result<()>
             let topic = remote.fetch(api.call(topics::SHOW, [&topic]).query(&reading.into()), reading).await?;
             remote.print(&topic, |topic| print_topic(remote, topic))
         }
-        Topic::Update { topic, keep } => update(remote, topic, keep).await,
+        Topic::Update { topic, keep, purge } => update(&remote.consenting(Consent::Purge, purge), topic, keep).await,
         Topic::Delete { topic } => {
             let response = api.call(topics::DELETE, [&topic]).await?;
             remote.print(&response, |_| output::line(&format!("deleted topic '{topic}'")))
@@ -42,6 +39,11 @@ pub(crate) async fn topic(remote: &Remote, command: Topic) -> anyhow::Result<()>
         Topic::Append(args) => append::append(remote, args).await,
         Topic::Read(args) => read(remote, args).await,
         Topic::Commit(args) => commit(remote, args).await,
+        Topic::Assign { topic, group, app } => {
+            let response =
+                api.call(topics::ASSIGN_GROUP, [&topic, &group]).body(&GroupOwner { app: app.clone() }).await?;
+            remote.print(&response, |_| output::line(&format!("group '{group}' now belongs to app '{app}'")))
+        }
         Topic::DeleteGroup { topic, group } => {
             let response = api.call(topics::DELETE_GROUP, [&topic, &group]).await?;
             remote.print(&response, |_| output::line(&format!("deleted group '{group}' of topic '{topic}'")))

@@ -188,8 +188,10 @@ impl<'a> TaskCaller<'a> {
     }
 
     /// The narrow right does not extend to a group that is named after another worker's task.
-    fn check_commit(&self, Commit { topic, group, .. }: &Commit) -> Result<(), Failure> {
+    fn check_commit(&self, commit: &Commit) -> Result<(), Failure> {
+        let Commit { topic, group, .. } = commit;
         self.check_right(topic, TopicRight::Commit)?;
+        self.state.check_group_owner(self.task, commit)?;
         let flows = self.state.flows();
         let is_foreign = *group != self.task.instance
             && flows.task(&TaskId(group.clone())).is_some_and(|other| other.node != self.task.node);

@@ -8,10 +8,7 @@ use futures_util::future::join_all;
 use longshore_storage::{SecretKey, WrappedKeys};
 use longshore_transport::{Secret, SessionKey, make_verifier_with_salt};
 use longshore_wire::credential::{DEFAULT_ITERATIONS, MAX_ITERATIONS, MIN_ITERATIONS};
-use longshore_wire::{Code, Failure, Role, decode};
-
-/// Fetches the keys for a saved snapshot. Empty → the keys, wrapped with the node's secret.
-pub(crate) const SECRET_KEY_WRAP: &str = "secret_key.wrap";
+use longshore_wire::{Code, Failure, Role, class, decode};
 
 impl SecretKeys {
     /// Returns the keys as this node and every connected control node wrap them. Call it after taking the state for the
@@ -22,7 +19,7 @@ impl SecretKeys {
         }
         self.fetch_missing().await;
         let requests = self.0.peers.sessions().into_iter().map(|session| async move {
-            decode(&session.request(SECRET_KEY_WRAP, Bytes::new(), PEER_REQUEST_TIMEOUT).await.ok()?).ok()
+            decode(&session.request(class::SECRET_KEY_WRAP, Bytes::new(), PEER_REQUEST_TIMEOUT).await.ok()?).ok()
         });
         let (own, others) = tokio::join!(self.wrap(), join_all(requests));
         Ok([own?].into_iter().chain(others.into_iter().flatten()).collect())

@@ -84,7 +84,7 @@ impl SessionHandler for ControlHandler {
             let sealed = self.secret_keys.serve_get(&session.peer().key, &request.body);
             return request.reply(sealed.map(Bytes::from));
         }
-        if request.class == crate::secret_keys::SECRET_KEY_WRAP {
+        if request.class == class::SECRET_KEY_WRAP {
             let secret_keys = self.secret_keys.clone();
             return request.spawn(async move { Ok(encode(&secret_keys.wrap().await?).into()) });
         }

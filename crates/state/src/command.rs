@@ -19,6 +19,7 @@ use crate::flows::record::DesiredInstanceState;
 use crate::flows::rollout::{RolloutPlan, Update};
 use crate::flows::vacancies::VacancyKey;
 use crate::incidents::IncidentKey;
+use crate::nodes::cluster::DefaultQuotas;
 use crate::nodes::record::{CloneAlarm, ControlNode, WorkerNode};
 use crate::outboxes::OutboxCommand;
 use crate::problems::ProblemCommand;
@@ -193,9 +194,11 @@ pub enum Command {
     },
     /// Sets how many bytes of keys and values the key-value store may hold.
     SetQuota {
-        /// The new quota; `None` for `DEFAULT_KV_QUOTA_BYTES`.
+        /// The new quota; `None` for the default.
         bytes: Option<u64>,
     },
+    /// Sets the quotas that apply unless an operator has set them; `None` for the largest defaults.
+    SetDefaultQuotas(Option<DefaultQuotas>),
     /// Sets the cluster-wide limit of key-value writes per second.
     SetWriteLimit {
         /// The maximum number of writes per second; `None` for no limit.

@@ -15,6 +15,7 @@ mod outbox;
 mod planned;
 mod platform;
 mod queue;
+mod quotas;
 mod replacement;
 mod reports;
 mod restore;
@@ -219,6 +220,7 @@ impl State {
             }
             Command::RenewLease { lease } => self.kv.renew(*lease),
             Command::RevokeLease { lease, renewals } => self.kv.revoke(*lease, *renewals),
+            Command::SetDefaultQuotas(quotas) => self.set_default_quotas(*quotas),
             Command::SetQuota { bytes } => self.set_quota(*bytes),
             Command::SetWriteLimit { writes } => self.set_write_limit(*writes),
             Command::SetDedupCapacity { outcomes } => {

@@ -43,7 +43,7 @@ use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The default limit on the total size of all topics. Every control node holds them in memory.
+/// The default limit on the total size of all topics, if the control nodes have the memory for it.
 pub const DEFAULT_TOPIC_QUOTA_BYTES: u64 = 1024 * 1024 * 1024;
 /// Maximum number of topics. Even an empty topic uses memory that the quota does not count.
 const MAX_TOPICS: usize = 1024;
@@ -69,13 +69,15 @@ pub enum TopicCommand {
     Delete { topic: String },
     /// Commits a consumer group's offsets.
     Commit(Commit),
+    /// Gives a consumer group to an app.
+    AssignGroup { topic: String, group: String, app: String },
     /// Deletes a consumer group.
     DeleteGroup { topic: String, group: String },
     /// Deletes the records that have exceeded the retention age, by the proposer's clock.
     Expire { topic: String },
     /// Sets the limit on the total size of all topics.
     SetQuota {
-        /// `None` for [`DEFAULT_TOPIC_QUOTA_BYTES`].
+        /// `None` for the default.
         bytes: Option<u64>,
     },
 }
@@ -88,6 +90,8 @@ pub struct Topics {
     bytes: u64,
     /// The limit on `bytes`; `None` for the default.
     quota: Option<u64>,
+    /// From the cluster record; `None` for [`DEFAULT_TOPIC_QUOTA_BYTES`].
+    pub(crate) default_quota: Option<u64>,
 }
 
 impl Topics {
@@ -110,7 +114,7 @@ impl Topics {
 
     /// The total size of all topics, and the quota, in bytes.
     pub fn usage(&self) -> (u64, u64) {
-        (self.bytes, self.quota.unwrap_or(DEFAULT_TOPIC_QUOTA_BYTES))
+        (self.bytes, self.quota.or(self.default_quota).unwrap_or(DEFAULT_TOPIC_QUOTA_BYTES))
     }
 
     /// Creates a topic. `id` must differ from that of every earlier topic.

@@ -208,6 +208,8 @@ pub const UPGRADE: &str = "upgrade";
 pub const SECRET_KEY_PUT: &str = "secret_key.put";
 /// Fetches a key that seals secrets. The key's id → the 32-byte key, sealed with the session key.
 pub const SECRET_KEY_GET: &str = "secret_key.get";
+/// Fetches those keys for a saved snapshot. Empty → the keys, wrapped with the node's secret.
+pub const SECRET_KEY_WRAP: &str = "secret_key.wrap";
 /// Stores an archive. Its [`Digest`](crate::Digest), then the content. The receiver finishes once it has stored it.
 pub const BLOB_PUT: &str = "blob.put";
 /// Extends the retention of the archive with this [`Digest`](crate::Digest), which is still being deployed. The

@@ -53,6 +53,18 @@ pub struct NodeHealth {
     pub memory_total: Option<u64>,
 }
 
+/// Keys and records need this multiple of their size in memory: a snapshot in progress pins what retention has dropped.
+pub const MEMORY_FACTOR: u64 = 2;
+/// The memory that a control node needs without any data.
+const BASE_MEMORY_BYTES: u64 = 128 << 20;
+
+impl NodeHealth {
+    /// The bytes of keys and records that fit into the node's memory.
+    pub fn memory_capacity(&self) -> Option<u64> {
+        self.memory_total.map(|total| total.saturating_sub(BASE_MEMORY_BYTES) / MEMORY_FACTOR)
+    }
+}
+
 /// Opens a stream that relays a worker's connection through one control node to the control node that manages the
 /// worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,8 +15,9 @@ fn a_topic_that_filled_the_disk_can_be_deleted_and_gives_its_space_back() {
     });
     let Some(_disk) = or_skip(disk) else { return };
     let cli = node.cli();
-    let created = cli.run(&["topic", "create", "big"]);
-    assert!(stderr(&created).contains("control node 'control-1' has disk space for a quota of"), "{created:?}");
+    cli.text(&["topic", "create", "big"]);
+    let quota = cli.run(&["topic", "quota"]);
+    assert!(stderr(&quota).contains("control node 'control-1' has disk space for a quota of"), "{quota:?}");
     cli.text(&["topic", "commit", "big", "g", "start"]);
     cli.text(&["kv", "put", "old", "value"]);
     let append = || call(node.socket(), "POST", "/v1/topics/big/records", &vec![b'x'; 500_000]).unwrap().status;

@@ -192,11 +192,8 @@ impl Plan {
             match keep.filter(|keep| *keep != current.keep) {
                 Some(keep) => {
                     self.record_change("update", "topic", name, vec![field_change("keep", &current.keep, &keep)]);
-                    self.warnings.push(format!(
-                        "changing the retention of topic '{name}' from {} to {keep} may permanently drop records; it has {} records",
-                        current.keep, current.records
-                    ));
-                    self.topics.push(TopicStep::SetRetention(name.clone(), keep));
+                    // This step can be refused, so it precedes the others.
+                    self.topics.insert(0, TopicStep::SetRetention(name.clone(), keep));
                 }
                 None => self.report.unchanged += 1,
             }

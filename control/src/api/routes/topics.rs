@@ -2,13 +2,18 @@
 
 use crate::api::views::capacity;
 use crate::api::{Api, Routes};
+use crate::clock::now_ms;
 use longshore_api::topics::{
-    self, GroupName, NewTopic, Retention, TopicName, TopicQuota, TopicSummary, TopicUsage, TopicsQuery,
+    self, GroupName, GroupOwner, NewTopic, Retention, TopicName, TopicQuota, TopicSummary, TopicUsage, TopicsQuery,
 };
-use longshore_api::{Empty, Json, ReadQuery};
+use longshore_api::{Consent, Consistency, Danger, Empty, Json, ReadQuery};
 use longshore_http::topics::{format_retention, parse_retention};
 use longshore_http::{Input, Problem, Reply, paginate};
 use longshore_state::{Command, Topic, TopicCommand};
+use longshore_wire::{Code, Failure};
+
+/// A shorter age needs consent if it drops a record within this time. Until later, an operator can still undo it.
+const RETENTION_NOTICE_MS: u64 = 24 * 3600 * 1000;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -16,6 +21,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(topics::CREATE, create)
         .add(topics::DELETE, delete)
         .add(topics::SET_RETENTION, set_retention)
+        .add(topics::ASSIGN_GROUP, assign_group)
         .add(topics::DELETE_GROUP, delete_group)
         .add(topics::QUOTA, quota)
         .add(topics::SET_QUOTA, set_quota)
@@ -45,12 +51,31 @@ async fn delete(api: Api, Input { path: [name], .. }: Input<1, Empty>) -> Result
     Ok(TopicName { name })
 }
 
-async fn set_retention(
-    api: Api,
-    Input { path: [name], body, .. }: Input<1, (), Retention>,
-) -> Result<TopicName, Problem> {
-    commit(&api, TopicCommand::SetRetention { topic: name.clone(), keep: parse_retention(&body.keep)? }).await?;
+async fn set_retention(api: Api, input: Input<1, (), Retention>) -> Result<TopicName, Problem> {
+    let consents = input.consents();
+    let [name] = input.path;
+    let keep = parse_retention(&input.body.keep)?;
+    let state = api.read(Consistency::Linearizable).await?;
+    let topic = state.topics().find(&name)?;
+    if topic.would_drop_records(keep, now_ms() + RETENTION_NOTICE_MS) {
+        let (old, new) = (format_retention(&name, topic.retention()), format_retention(&name, keep));
+        let text = format!(
+            "topic '{name}' would drop records (it has {}) if keep changed from {old} to {new}",
+            topic.records()
+        );
+        consents.check([Danger::new(Consent::Purge, text)])?;
+    }
+    commit(&api, TopicCommand::SetRetention { topic: name.clone(), keep }).await?;
     Ok(TopicName { name })
+}
+
+async fn assign_group(api: Api, input: Input<2, (), GroupOwner>) -> Result<GroupName, Problem> {
+    let Input { path: [topic, group], body: GroupOwner { app }, .. } = input;
+    if api.read(Consistency::Linearizable).await?.flows().apps().get(&app).is_none() {
+        return Err(Failure::new(Code::NotFound, format!("there is no app '{app}'; see `longshore app list`")).into());
+    }
+    commit(&api, TopicCommand::AssignGroup { topic: topic.clone(), group: group.clone(), app }).await?;
+    Ok(GroupName { topic, group })
 }
 
 async fn delete_group(api: Api, Input { path: [topic, group], .. }: Input<2>) -> Result<GroupName, Problem> {

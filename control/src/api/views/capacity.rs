@@ -1,13 +1,9 @@
 //! Warns about a quota that a control node cannot hold. docs/reference/limits.md derives the factors.
 
 use crate::api::Api;
-use longshore_wire::peer::NodeHealth;
+use longshore_wire::peer::{MEMORY_FACTOR, NodeHealth};
 
 const MIB: u64 = 1024 * 1024;
-/// A snapshot in progress pins the records that retention has dropped since it started.
-const MEMORY_FACTOR: u64 = 2;
-/// The memory that a control node needs without any data.
-const BASE_MEMORY_BYTES: u64 = 128 * MIB;
 /// Two snapshots, the one that is being written, and a log of the same size.
 const DISK_FACTOR: u64 = 4;
 /// The log's trailing entries and preallocated segments, and the default of `limits.disk_low_mib`.
@@ -34,7 +30,7 @@ pub(crate) async fn check_quota(api: &Api, quota: u64, other_bytes: u64) -> Opti
 
 /// The bytes of keys and records that a node can hold, and the resource that limits them.
 fn capacity(health: &NodeHealth) -> Option<(u64, &'static str)> {
-    let memory = health.memory_total.map(|total| (total.saturating_sub(BASE_MEMORY_BYTES) / MEMORY_FACTOR, "memory"));
+    let memory = health.memory_capacity().map(|bytes| (bytes, "memory"));
     let disk = health.disk_free.map(|free| {
         let usable = free.saturating_add(health.log_bytes).saturating_add(health.snapshot_bytes);
         (usable.saturating_sub(BASE_DISK_BYTES) / DISK_FACTOR, "disk space")

@@ -198,6 +198,9 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
             object_event("topic.updated", "changed the retention of", "topic", topic).with("keep", keep)
         }
         Command::Topic(TopicCommand::Delete { topic }) => object_event("topic.deleted", "deleted", "topic", topic),
+        Command::Topic(TopicCommand::AssignGroup { topic, group, app }) => {
+            object_event("topic.updated", &format!("gave app {app} the group {group} of"), "topic", topic).with("group", group).with("app", app)
+        }
         Command::Topic(TopicCommand::DeleteGroup { topic, group }) => {
             object_event("topic.group_deleted", &format!("deleted group {group} of"), "topic", topic).with("group", group)
         }
@@ -261,6 +264,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         | Command::EndLeaseWait
         | Command::Webhook(WebhookCommand::Progress { .. } | WebhookCommand::Seal { .. })
         | Command::Topic(TopicCommand::Expire { .. })
+        | Command::SetDefaultQuotas(_)
         | Command::Outbox(_)
         | Command::Response(_)
         | Command::Audited { .. }

@@ -77,7 +77,7 @@ impl State {
         if let Some(cluster) = &mut self.nodes_mut().cluster {
             Arc::make_mut(cluster).kv_quota = bytes;
         }
-        self.kv.set_quota(bytes);
+        self.update_quotas();
         Ok(Reply::Done)
     }
 

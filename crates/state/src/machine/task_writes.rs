@@ -1,17 +1,45 @@
 //! Applies the writes of tasks under their identity: stamps records, holds them to their shares, and
-//! reports commits for the groups of others.
+//! decides for which consumer groups they may commit.
 
 use crate::command::{Command, Writer};
 use crate::event::{CLUSTER_ACTOR, Category, NewEvent};
+use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::topics::{Creator, TopicCommand};
 use longshore_wire::kv::TxnOp;
-use longshore_wire::level::RIGHTS;
+use longshore_wire::level::{RIGHTS, SAFE_DEFAULTS};
 use longshore_wire::rights::KeyScope;
 use longshore_wire::topic::Commit;
+use longshore_wire::{Code, Failure};
 
 impl State {
+    /// Checks that a task commits for a new group, or for one of its own app.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`], with the command that gives the group to the app.
+    pub fn check_group_owner(&self, task: &Task, commit: &Commit) -> Result<(), Failure> {
+        let Commit { topic, group, .. } = commit;
+        let app = &task.app;
+        let Some(creator) = self.topics.creator(commit).filter(|_| self.level() >= SAFE_DEFAULTS) else {
+            return Ok(());
+        };
+        let owner = creator.app.as_ref().filter(|owner| self.flows.apps.get(owner).is_some());
+        let is_own = match owner {
+            Some(owner) => owner == app,
+            None => group == app || *group == task.instance,
+        };
+        if is_own || group == task.id.as_str() || self.topics.was_shared_with(commit, app) {
+            return Ok(());
+        }
+        let owner = owner.map_or_else(|| "the operators".to_owned(), |owner| format!("app '{owner}'"));
+        let message = format!(
+            "group '{group}' of topic '{topic}' belongs to {owner}; use another group, or give this one to the app with \
+             `longshore topic assign {topic} {group} {app}`"
+        );
+        Err(Failure::new(Code::Forbidden, message))
+    }
+
     pub(super) fn execute_by_task(&mut self, ctx: ApplyContext, writer: &Writer, write: &Command) -> Outcome {
         match write {
             Command::Fenced { task, fence, write } => {
@@ -84,7 +112,7 @@ impl State {
                 "an unknown caller".to_owned()
             }
         };
-        if !self.topics.note_foreign_commit(commit, (app.clone(), *node), ctx.now_ms) {
+        if self.level() >= SAFE_DEFAULTS || !self.topics.note_foreign_commit(commit, (app.clone(), *node), ctx.now_ms) {
             return;
         }
         let name = self.nodes().node_name(*node);

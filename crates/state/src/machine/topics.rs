@@ -91,6 +91,7 @@ impl State {
                 let creator = self.creator(None);
                 self.topics.commit_as(commit, creator.as_ref(), false)
             }
+            TopicCommand::AssignGroup { topic, group, app } => self.topics.assign_group(topic, group, app),
             TopicCommand::DeleteGroup { topic, group } => self.topics.delete_group(topic, group),
             TopicCommand::Expire { topic } => self.topics.expire(topic, ctx.now_ms),
             TopicCommand::SetQuota { bytes } => self.topics.set_quota(*bytes),

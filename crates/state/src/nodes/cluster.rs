@@ -19,6 +19,9 @@ pub struct Cluster {
     pub created_ms: u64,
     /// How many bytes of keys and values the key-value store may hold; `None` for the default.
     pub kv_quota: Option<u64>,
+    /// `None` if every voter has the memory for the largest defaults. From feature level 14.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_quotas: Option<DefaultQuotas>,
     /// The cluster-wide limit of key-value writes per second; `None` for no limit.
     pub kv_write_limit: Option<u32>,
     /// How many workers may register with one credential; `None` for the default.
@@ -44,6 +47,15 @@ pub struct Cluster {
     /// The most recent app removals, oldest first, with when their data is deleted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removals: Vec<AppRemoval>,
+}
+
+/// The quotas that apply unless an operator has set them, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DefaultQuotas {
+    /// How much the smallest voter could hold when they were chosen.
+    pub capacity: u64,
+    pub keys: u64,
+    pub topics: u64,
 }
 
 /// The record of one `app remove`.

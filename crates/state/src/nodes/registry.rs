@@ -45,6 +45,7 @@ impl Nodes {
             desired_voters: DEFAULT_VOTERS,
             created_ms: ctx.now_ms,
             kv_quota: None,
+            default_quotas: None,
             kv_write_limit: None,
             worker_limit: None,
             strict: false,

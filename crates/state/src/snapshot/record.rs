@@ -257,8 +257,8 @@ pub(super) fn restore(state: &mut State, record: Record<'_>) {
             state.nodes_mut().applied = applied;
             state.nodes_mut().last_revision = last_revision;
             state.kv.restore_revision(kv_revision);
-            state.kv.set_quota(cluster.as_ref().and_then(|cluster| cluster.kv_quota));
             state.nodes_mut().cluster = cluster.map(|cluster| Arc::new(cluster.into_owned()));
+            state.update_quotas();
         }
         Record::Ring { owners, slots } => {
             state.nodes_mut().ring = Ring::restore(owners.into_owned(), slots.into_owned())

@@ -1,4 +1,4 @@
-//! Who has created each consumer group. That limits the groups of one site, and reveals commits by other apps.
+//! Who has created each consumer group. That limits the groups of one site, and decides which app may commit.
 
 use super::{Topic, Topics};
 use imbl::OrdMap;
@@ -28,7 +28,8 @@ pub(crate) struct Creator {
     pub(crate) site: Option<String>,
 }
 
-/// The apps and workers that were reported in the current interval, each with its start in Unix milliseconds.
+/// The apps and workers that were reported in the current interval, each with its start in Unix milliseconds. From
+/// feature level 14 nothing is added or expires, and these apps may go on committing.
 pub(super) type ForeignCommits = OrdMap<(String, NodeId), u64>;
 
 impl Topics {
@@ -50,6 +51,20 @@ impl Topics {
 
     pub(crate) fn set_creator(&mut self, commit: &Commit, creator: Creator) -> Result<(), Failure> {
         self.modify(&commit.topic, |topic| drop(topic.creators.insert(commit.group.as_str().into(), creator)))
+    }
+
+    /// Makes `app` the only app that may commit for a group, which is created if necessary.
+    pub(crate) fn assign_group(&mut self, topic: &str, group: &str, app: &str) -> Result<(), Failure> {
+        let commit = Commit { topic: topic.to_owned(), group: group.to_owned(), ..Commit::default() };
+        self.commit(&commit)?;
+        self.modify(topic, |topic| drop(topic.foreign_commits.remove(group)))?;
+        self.set_creator(&commit, Creator { app: Some(app.to_owned()), site: None })
+    }
+
+    /// Whether an app was committing for a group that is not its own when the cluster reached feature level 14.
+    pub(crate) fn was_shared_with(&self, commit: &Commit, app: &str) -> bool {
+        let reported = self.get(&commit.topic).and_then(|topic| topic.foreign_commits.get(commit.group.as_str()));
+        reported.is_some_and(|reported| reported.keys().any(|(committer, _)| committer == app))
     }
 
     /// The creator of a commit's group; `None` for a group from before feature level 10, until a task commits for it.

@@ -6,7 +6,7 @@ use super::partition::Partition;
 use super::streams::Streams;
 use crate::shares::Usage;
 use imbl::{OrdMap, OrdSet};
-use longshore_wire::topic::{NewRecord, OffsetRange, Retention, Seek};
+use longshore_wire::topic::{EVENTS, NewRecord, OffsetRange, Retention, Seek};
 use longshore_wire::{Code, Failure};
 use std::fmt;
 use std::sync::Arc;
@@ -101,6 +101,22 @@ impl Topic {
         oldest.is_some_and(|record| record.time_ms.saturating_add(age) <= now_ms)
     }
 
+    /// Whether changing the retention to `keep` would drop a stored record at once, or by its age until `until_ms`.
+    pub fn would_drop_records(&self, keep: Retention, until_ms: u64) -> bool {
+        let mut changed = Self { keep, ..self.clone() };
+        match (self.keep, keep) {
+            // Such a change is rejected in any case.
+            _ if self.name() == EVENTS => false,
+            (_, Retention::Records(0) | Retention::Bytes(0) | Retention::AgeMs(0)) => false,
+            (Retention::AgeMs(old), Retention::AgeMs(new)) if new >= old => false,
+            (_, Retention::AgeMs(_)) => changed.has_expired(until_ms),
+            _ => {
+                changed.trim_consumed(0..self.partitions());
+                changed.records < self.records || changed.exceeds_size()
+            }
+        }
+    }
+
     pub(super) fn new(id: u64, name: &str, partitions: u32, keep: Retention) -> Self {
         let empty = Arc::new(Partition::default());
         Self {
@@ -189,12 +205,16 @@ impl Topic {
 
     /// Applies retention by count or size. The newest record is always retained.
     pub(super) fn trim_to_size(&mut self) {
-        while match self.keep {
+        while self.exceeds_size() {
+            self.pop();
+        }
+    }
+
+    const fn exceeds_size(&self) -> bool {
+        match self.keep {
             Retention::Records(max) => self.records > max,
             Retention::Bytes(max) => self.bytes > max && self.records > 1,
             Retention::All | Retention::AgeMs(_) | Retention::Consumed => false,
-        } {
-            self.pop();
         }
     }
 

@@ -2,8 +2,11 @@
 
 use super::fixture::Fixture;
 use super::{commit, connected, id, start};
-use longshore_state::{Command, OutboxCommand, Outcome, Reply, TopicCommand, UpgradeOptions, UpgradeTarget, Writer};
+use longshore_state::{
+    Command, LEVEL, OutboxCommand, Outcome, Reply, TopicCommand, UpgradeOptions, UpgradeTarget, Writer,
+};
 use longshore_wire::kv::{Txn, TxnOp};
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::outbox::{BufferedAppend, OutboxBatch};
 use longshore_wire::rights::{KeyScope, TopicRight};
 use longshore_wire::task::NodeState;
@@ -13,7 +16,11 @@ use serde_json::json;
 
 /// Three workers that run `till`. It declares the topic `sales`, and only another flow of its app declares `prices`.
 fn shops() -> Fixture {
-    let mut fixture = Fixture::new("keep");
+    shops_at(LEVEL)
+}
+
+fn shops_at(level: u32) -> Fixture {
+    let mut fixture = Fixture::at_level("keep", level);
     for topic in ["sales", "prices"] {
         fixture.run(Command::Topic(TopicCommand::Create { topic: topic.into(), partitions: None, keep: None }));
     }
@@ -106,7 +113,7 @@ fn records_of_tasks_name_their_worker() {
 
 #[test]
 fn commit_for_the_group_of_another_app_or_an_operator_is_reported_once() {
-    let mut fixture = shops();
+    let mut fixture = shops_at(SAFE_DEFAULTS - 1);
     fixture.run(join("billing"));
     write(&mut fixture, ("office", 2), join("report")).unwrap();
     for _ in 0..2 {
@@ -122,6 +129,46 @@ fn commit_for_the_group_of_another_app_or_an_operator_is_reported_once() {
         "app-1 on w1 committed for group report of topic sales, which app office has created",
     ];
     assert_eq!(Vec::from_iter(events.map(|event| event.text)), expected);
+}
+
+#[test]
+fn consumer_from_before_the_upgrade_keeps_a_group_until_that_is_assigned() {
+    let mut fixture = shops_at(SAFE_DEFAULTS - 1);
+    fixture.run(join("billing"));
+    fixture.run(join("audit"));
+    write(&mut fixture, ("app", 0), join("billing")).unwrap();
+    let may_commit = |fixture: &Fixture| {
+        let task = fixture.state.flows().tasks().of_instance("till").last().unwrap();
+        ["billing", "audit", "new"].map(|group| fixture.state.check_group_owner(task, &offsets(group)).is_ok())
+    };
+    assert_eq!(may_commit(&fixture), [true; 3]);
+
+    fixture.run(Command::SetLevel { level: SAFE_DEFAULTS });
+    fixture.reload();
+    assert_eq!(may_commit(&fixture), [true, false, true]);
+    for (group, app) in [("billing", "office"), ("audit", "app")] {
+        fixture.run(Command::Topic(TopicCommand::AssignGroup {
+            topic: "sales".into(),
+            group: group.into(),
+            app: app.into(),
+        }));
+    }
+    assert_eq!(may_commit(&fixture), [false, true, true]);
+}
+
+#[test]
+fn default_quotas_start_from_the_stored_data_and_survive_a_snapshot() {
+    const MIB: u64 = 1 << 20;
+    let mut fixture = shops();
+    let records = vec![NewRecord { value: vec![0; 500_000], ..NewRecord::default() }];
+    (0..9).for_each(|_| fixture.run(Command::Append(Append { topic: "sales".into(), records: records.clone() })));
+    let mut fit = |capacity| {
+        fixture.run(fixture.state.default_quotas_update(capacity).unwrap());
+        fixture.reload();
+        assert_eq!(fixture.state.default_quotas_update(capacity), None);
+        [fixture.state.kv_usage().1 / MIB, fixture.state.topics().usage().1 / MIB]
+    };
+    assert_eq!([448 * MIB, MIB, 4096 * MIB].map(&mut fit), [[221, 226], [32, 36], [1024, 1024]]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use super::fixture::Fixture;
 use super::{commit, id};
 use longshore_state::{Command, InstanceSpec, LEVEL, OutboxCommand, Outcome, TopicCommand, Writer};
 use longshore_wire::kv::{KvRequest, Txn, TxnOp};
-use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::level::{SAFE_CHANGES, SAFE_DEFAULTS};
 use longshore_wire::outbox::{BufferedAppend, OutboxBatch};
 use longshore_wire::topic::{Append, Commit, CommitOffset, NewRecord, Retention};
 use longshore_wire::{Code, Digest, RequestId};
@@ -142,18 +142,18 @@ fn plain_topic_may_exceed_the_share_of_groups_but_leaves_a_quarter() {
 }
 
 /// A cluster that ran `send` and `idle` on all workers before feature level 10. Only `send` declares `sales`.
-fn upgraded(before: impl FnOnce(&mut Fixture)) -> Fixture {
+fn upgraded(level: u32, before: impl FnOnce(&mut Fixture)) -> Fixture {
     let mut fixture = with_sales(SAFE_CHANGES);
     let flows = json!({"send": {"args": {}, "topics": ["sales"]}, "idle": {"args": {}}});
     start_flows(&mut fixture, Digest([7; 32]), &flows);
     before(&mut fixture);
-    fixture.run(Command::SetLevel { level: LEVEL });
+    fixture.run(Command::SetLevel { level });
     fixture
 }
 
 #[test]
 fn group_from_before_the_upgrade_is_reported_once_and_then_belongs_to_its_app() {
-    let mut fixture = upgraded(|fixture| fixture.run(join("report")));
+    let mut fixture = upgraded(SAFE_DEFAULTS - 1, |fixture| fixture.run(join("report")));
     for worker in 0..3 {
         write(&mut fixture, ("send", worker), join("report")).unwrap();
         fixture.reload();
@@ -164,7 +164,7 @@ fn group_from_before_the_upgrade_is_reported_once_and_then_belongs_to_its_app() 
 
 #[test]
 fn backlog_from_before_the_upgrade_is_delivered_until_the_worker_has_narrow_rights() {
-    let mut fixture = upgraded(|fixture| fixture.stop("send"));
+    let mut fixture = upgraded(LEVEL, |fixture| fixture.stop("send"));
     assert!(deliver(&mut fixture, 0).is_ok());
     let flows = json!({"till": {"args": {}, "keys": "site"}, "office": {"args": {}, "topics": ["sales"]}});
     start_flows(&mut fixture, Digest([8; 32]), &flows);
