@@ -117,6 +117,10 @@ requests! {
         /// With the state `ready`: tasks are meant to start without their earlier data, so that is not a loss.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub empty: bool,
+        /// With a new value of a label that an instance has as its `per`: the site is only renamed, so its tasks keep
+        /// their data.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub keep_data: bool,
         /// The labels to change. A string or number sets a label, `true` sets it without a value, and `null` removes
         /// it.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

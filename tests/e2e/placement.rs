@@ -30,31 +30,33 @@ fn each_site_gets_a_task_that_fits_and_pending_sites_are_explained() {
     assert_eq!(cli.json(&["flow", "show", "db"])["revision"], started["revision"]);
     assert!(cli.json(&["flow", "update", "db", "--no-per", "--dry-run"])["specifications"][1]["per"].is_null());
 
-    run(&cli, "node label worker-2 site=c", 0);
-    wait_text(&cli, "flow show db", "1 task for site=b: its data is pinned to 'worker-2'");
-    run(&cli, "data remove db worker-2", 0);
+    assert!(run(&cli, "node label worker-2 site=c", 4).contains("db would start without its data on worker-2"));
+    run(&cli, "node label worker-2 site=c --empty", 0);
     wait_for("site c's task", || check_instance(&cli, "db", |db| db["pending"] == 0 && tasks(db).len() == 2));
 
-    check_unpinned_relabelling(&mut cluster);
+    check_relabelling(&mut cluster);
 }
 
 /// Expects `worker-1` at site `a`, and `worker-2` at site `c`.
-fn check_unpinned_relabelling(cluster: &mut Cluster) {
+fn check_relabelling(cluster: &mut Cluster) {
     let cli = cluster.cli(0);
     let script = "#!/bin/sh\ncd \"$LONGSHORE_DATA\"\ntouch $SITE\necho $SITE has $(ls).\nexec sleep 600\n";
-    let variables = "data = 'scratch'\nenv.SITE = '{{ labels.site }}'\nenv.RACK = '{{ labels.rack | default(0) }}'\n";
+    let variables = "env.SITE = '{{ labels.site }}'\nenv.RACK = '{{ labels.rack | default(0) }}'\n";
     cli.text(&["app", "deploy", &write_app(cluster, "cache", script, variables)]);
     cli.text(&["flow", "start", "cache", "--on=1", "--per=site", "--window=0 2 * * *", "--window-length=1h"]);
     wait_text(&cli, "task logs cache", "a has a.");
     wait_text(&cli, "task logs cache", "c has c.");
     assert!(!run(&cli, "node label worker-1 frozen", 0).contains("restart"));
-    assert!(run(&cli, "node label worker-1 rack=7", 0).contains("may restart 1 task on worker-1 without waiting"));
-    assert!(run(&cli, "node label worker-1 site=d", 0).contains("instance cache: this ends 1 task on worker-1"));
+    assert!(run(&cli, "node label worker-1 rack=7", 0).contains("may restart cache without waiting"));
+    assert!(!run(&cli, "node label worker-1 site=b --keep-data", 0).contains("ends"));
+    wait_text(&cli, "task logs cache", "b has a b.");
+    let output = run(&cli, "node label worker-1 site=d --empty", 0);
+    assert!(output.contains("this ends cache, db on worker-1") && output.matches("warning").count() == 1, "{output}");
     wait_text(&cli, "task logs cache", "d has d.");
 
     cluster.workers[1].kill();
-    run(&cli, "node label worker-2 site=e", 0);
-    run(&cli, "node label worker-1 site=c", 0);
+    run(&cli, "node label worker-2 site=e --empty", 0);
+    run(&cli, "node label worker-1 site=c --empty", 0);
     wait_text(&cli, "status --where site=c", "cache does not run for every site");
 }
 

@@ -200,6 +200,12 @@ pub struct Label {
     /// Follow the waves in which tasks restart with the new labels, and fail if a wave fails
     #[arg(long, conflicts_with = "dry_run")]
     pub wait: bool,
+    /// Rename a site: tasks that are placed by `per` keep their data under the label's new value
+    #[arg(long)]
+    pub keep_data: bool,
+    /// Let tasks start without their data, as on a machine that moves to another site
+    #[arg(long)]
+    pub empty: bool,
     /// Select the nodes that match this selector, for example `dc=eu && !gpu`
     #[arg(long = "where", value_parser = super::parse_selector, value_name = "SELECTOR")]
     pub selector: Option<String>,

@@ -88,7 +88,7 @@ const details = (node) => definitionList([
 ]);
 
 /** @param {{node: Node}} props */
-function Actions({ node: { id, name, wanted, tasks, missing_data: missingData, state: currentState } }) {
+function Actions({ node: { id, name, wanted, tasks, state: currentState } }) {
   const offlineWarning = isOffline(currentState) ? `${name} is offline: the drain takes effect when it reconnects.` : "";
   /** @type {(state: string, done: string) => (fields: Record<string, string>) => Promise<string>} */
   const setState = (state, message) => async ({ seconds }) => {
@@ -99,7 +99,6 @@ function Actions({ node: { id, name, wanted, tasks, missing_data: missingData, s
     ${wanted !== "ready" && html`
       <${Action} label="Make ready" title="Make ${name} ready?" run=${setState("ready", `${name} accepts tasks again.`)}>
         <p>The worker will accept tasks again.</p>
-        ${missingData && html`<p class="error">The data of ${missingData.join(", ")} was not loaded on this replacement, so its tasks start empty.</p>`}
       <//>`}
     ${wanted === "ready" && html`
       <${Action} label="Standby" title="Put ${name} on standby?" run=${setState("standby", `${name} gets no new tasks.`)}>

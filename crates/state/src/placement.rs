@@ -17,6 +17,7 @@ mod unplaced;
 mod vacant_sites;
 mod workers;
 
+pub use crate::flows::data::{DataFate, Relabelling};
 pub use unplaced::{Unplaced, UnplacedCause, UnplacedGroup};
 pub use vacant_sites::{VacancyCause, VacantSite};
 

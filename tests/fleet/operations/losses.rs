@@ -90,7 +90,7 @@ fn wiped_data_and_a_run_that_a_power_cut_ends_are_losses() {
 }
 
 #[test]
-fn replacement_without_its_data_is_a_loss_unless_that_is_intended() {
+fn replacement_starts_without_its_data_only_if_that_is_intended() {
     let mut cluster = Cluster::prepare(0, Reachability::All);
     cluster.controls[0].start(&["--bootstrap"]);
     let cli = cluster.cli(0);
@@ -98,7 +98,7 @@ fn replacement_without_its_data_is_a_loss_unless_that_is_intended() {
     wait_state(&cluster, "shop", "ready");
     deploy(&cli, cluster.dir.path(), ("db", "echo sale >> sales; exec sleep 3600"), "data = 'pinned'");
     cli.text(&["flow", "start", "db", "--on", "one", "--wait"]);
-    for (spare, flags, expected) in [("first", &["--empty"][..], &[][..]), ("second", &[], &["data_lost db"])] {
+    for spare in ["first", "second"] {
         machine.kill();
         wait_state(&cluster, "shop", "not_connected");
         let line = create_token(&cluster, &[spare, "--replaces", "shop"]);
@@ -106,11 +106,15 @@ fn replacement_without_its_data_is_a_loss_unless_that_is_intended() {
         let _old = std::mem::replace(&mut machine, start(&cluster, &joined, spare));
         let status = wait_problems(&cli, &["data_missing shop", "instance_down db"]);
         assert!(problem(&status, "instance_down")["detail"].to_string().contains("data load db shop"), "{status}");
-        let output = cli.run(&[&["node", "ready", "shop"], flags].concat());
-        assert!(output.status.success());
-        assert_eq!(stderr(&output).contains("start empty"), flags.is_empty(), "{}", stderr(&output));
+        for target in [&["shop"][..], &["--where", "role=worker"]] {
+            let output = cli.run(&[&["node", "ready"], target].concat());
+            assert_eq!(output.status.code(), Some(4));
+            assert!(stderr(&output).contains("`longshore data load db shop FILE`"), "{}", stderr(&output));
+        }
+        assert_eq!(cli.json(&["node", "show", "shop"])["state"], "standby");
+        cli.text(&["node", "ready", "shop", "--empty"]);
         let status = wait_status(&cli, |status| status["tasks"] == json!({"running": 1}));
-        assert_eq!(problems(&status), expected);
+        assert!(problems(&status).is_empty(), "{status}");
     }
 }
 

@@ -75,7 +75,7 @@ fn replaced_machine_stops_its_tasks_and_keeps_its_data_even_after_a_restore() {
     cli.text(&["node", "admit", "--all"]);
     wait_state(&cluster, "shop", "standby");
     assert_eq!(cli.json(&["task", "list"]), serde_json::json!([]));
-    cli.text(&["node", "ready", "shop"]);
+    cli.text(&["node", "ready", "shop", "--empty"]);
     assert_ne!(state_file(&cli), old_state);
 
     assert_eq!(fs::read_to_string(&old_state).unwrap(), "running\n");

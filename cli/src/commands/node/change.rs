@@ -5,11 +5,12 @@ use crate::common::Remote;
 use crate::common::failures::Failures;
 use crate::common::follow::follow;
 use crate::common::plan;
-use crate::error::{CliError, Exit};
+use crate::error::CliError;
 use crate::output::warn;
 use crate::output::{self, cell, sanitize};
-use longshore_api::instances::{self, Instance, InstancePlan, InstanceQuery, Rollout};
-use longshore_api::nodes::{self, LabelTarget, Node, NodeQuery, NodeSelector, NodeState, NodeUpdate, WantedState};
+use longshore_api::Consent;
+use longshore_api::instances::{self, InstancePlan, InstanceQuery, Rollout};
+use longshore_api::nodes::{self, LabelTarget, Node, NodeSelector, NodeState, NodeUpdate, WantedState};
 use longshore_wire::Labels;
 use longshore_wire::shell_word;
 use std::collections::BTreeMap;
@@ -39,49 +40,13 @@ pub(super) async fn update_nodes(remote: &Remote, targets: &Targets, update: &No
 /// Runs `node ready`. `update` has its options.
 pub(super) async fn ready(remote: &Remote, targets: &Targets, mut update: NodeUpdate) -> anyhow::Result<()> {
     update.state = Some(WantedState::Ready);
-    if !update.empty && output::is_interactive() {
-        update.empty = confirm_empty_start(remote, targets).await?;
-    }
-    let changed = update_nodes(remote, targets, &update).await?;
-    for node in changed.iter().filter(|node| !update.empty && !node.missing_data.is_empty()) {
-        let fact = describe_missing_data(node);
-        warn(Some(&format!("{fact}. Its tasks start empty, which `longshore status` lists as a loss")));
-    }
-    print_changed(remote, &changed, "accepts tasks")
+    print_changed(remote, &update_nodes(remote, targets, &update).await?, "accepts tasks")
 }
 
 /// Runs `node standby`.
 pub(super) async fn standby(remote: &Remote, targets: &Targets) -> anyhow::Result<()> {
     let update = NodeUpdate { state: Some(WantedState::Standby), ..NodeUpdate::default() };
     print_changed(remote, &update_nodes(remote, targets, &update).await?, "accepts no new tasks")
-}
-
-/// Asks whether tasks may start without their data, and fails unless they may. Returns false if no data is missing.
-async fn confirm_empty_start(remote: &Remote, targets: &Targets) -> anyhow::Result<bool> {
-    let mut nodes = Vec::new();
-    if targets.selector.is_some() {
-        let query = NodeQuery { selector: targets.selector.clone(), ..NodeQuery::default() };
-        nodes = remote.api.call(nodes::LIST, []).query(&query).await?;
-    }
-    for name in &targets.nodes {
-        nodes.push(remote.api.call(nodes::SHOW, [name]).await?);
-    }
-    nodes.retain(|node| !node.missing_data.is_empty());
-    if nodes.is_empty() {
-        return Ok(false);
-    }
-    for node in &nodes {
-        warn(Some(&describe_missing_data(node)));
-    }
-    if output::confirm("Start the tasks without their data?").await? {
-        return Ok(true);
-    }
-    Err(CliError::new(Exit::Conflict, "nothing was changed; load the data, or pass --empty").into())
-}
-
-fn describe_missing_data(Node { name, missing_data, .. }: &Node) -> String {
-    let instances = missing_data.join(", ");
-    format!("{name} has replaced a machine, and `longshore data load` has not brought it the data of {instances}")
 }
 
 fn print_changed(remote: &Remote, changed: &[Node], effect: &str) -> anyhow::Result<()> {
@@ -96,13 +61,14 @@ fn print_changed(remote: &Remote, changed: &[Node], effect: &str) -> anyhow::Res
 
 /// Runs `longshore node label`: sets and removes labels on the target nodes.
 pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
-    let Label { mut words, selector, dry_run, wait } = args;
+    let Label { mut words, selector, dry_run, wait, keep_data, empty } = args;
+    let remote = &remote.consenting(Consent::Empty, empty);
     let nodes = if selector.is_some() { Vec::new() } else { vec![words.remove(0)] };
     if words.is_empty() {
         return Err(CliError::usage("no labels given; for example: rack=7 gpu old-").into());
     }
     let labels: BTreeMap<&str, LabelEdit<'_>> = words.iter().map(|word| parse_label_edit(word)).collect();
-    let mut update = NodeUpdate::default();
+    let mut update = NodeUpdate { keep_data, ..NodeUpdate::default() };
     for (&name, &edit) in &labels {
         match edit {
             LabelEdit::Set(value) => update.set_label(name, value),
@@ -120,14 +86,10 @@ pub(super) async fn label(remote: &Remote, args: Label) -> anyhow::Result<()> {
     // Older control nodes cannot plan, and the update reports any other error itself.
     let planned = remote.api.call(nodes::PLAN_LABELS, []).query(&target).body(&update).await;
     let plans = if wait { planned?.plan } else { planned.map(|planned| planned.plan).unwrap_or_default() };
-    let warnings = label_warnings(remote, &plans).await.unwrap_or_default();
+    let effects = describe_side_effects(remote, &plans).await.unwrap_or_default();
     let changed = update_nodes(remote, &Targets { nodes, selector }, &update).await?;
-    for warning in &warnings {
-        warn(Some(warning));
-    }
-    for warning in describe_losses(&changed) {
-        warn(Some(&warning));
-    }
+    let clauses = [effects, describe_losses(&changed, if empty { " --empty" } else { "" })].concat();
+    warn((!clauses.is_empty()).then(|| clauses.join("; ")).as_deref());
     remote.print(&changed, |nodes| {
         for node in nodes {
             output::message(&format!("{}: {}", sanitize(&node.name), sanitize(&cell(&node.labels))));
@@ -154,7 +116,7 @@ async fn wait_for_labels(remote: &Remote, name: &str, labels: &BTreeMap<&str, La
 }
 
 /// Names what new labels have taken away, with one command for the workers that the same labels bring back.
-fn describe_losses(changed: &[Node]) -> Vec<String> {
+fn describe_losses(changed: &[Node], flags: &str) -> Vec<String> {
     let mut by_effect = BTreeMap::<_, Vec<String>>::new();
     for node in changed.iter().filter(|node| !node.undo_labels.is_empty()) {
         by_effect.entry((&node.ended_instances, &node.undo_labels)).or_default().push(node.name.clone());
@@ -173,7 +135,7 @@ fn describe_losses(changed: &[Node]) -> Vec<String> {
                 _ => format!("--where {}", shell_word(&tests.join(" || "))),
             };
             warnings.push(format!(
-                "this {effect} on {}; to undo it, run `longshore node label {target} {edits}`",
+                "this {effect} on {}; to undo it, run `longshore node label {target} {edits}{flags}`",
                 output::format_names(names)
             ));
         }
@@ -181,42 +143,25 @@ fn describe_losses(changed: &[Node]) -> Vec<String> {
     warnings
 }
 
-/// Returns warnings about the side effects of a change of labels.
-async fn label_warnings(remote: &Remote, plans: &[InstancePlan]) -> anyhow::Result<Vec<String>> {
-    if plans.is_empty() {
-        return Ok(Vec::new());
-    }
-    let query = InstanceQuery { brief: true, ..InstanceQuery::default() };
-    let instances = remote.api.call(instances::LIST, []).query(&query).await?;
-    let mut warnings = Vec::new();
+/// Returns a clause for each side effect of a change of labels.
+async fn describe_side_effects(remote: &Remote, plans: &[InstancePlan]) -> anyhow::Result<Vec<String>> {
+    let mut clauses = Vec::new();
     for plan in plans {
-        let Some(instance) = instances.iter().find(|instance| instance.instance == plan.instance) else { continue };
-        for effect in describe_side_effects(instance, plan) {
-            warnings.push(format!("instance {}: this {effect}", plan.instance));
-        }
-        warnings.extend(plan.warnings.iter().cloned());
+        clauses.extend(plan::describe_separations(plan).map(|effect| format!("in {}, this {effect}", plan.instance)));
+        clauses.extend(plan.warnings.iter().cloned());
     }
-    Ok(warnings)
-}
-
-fn describe_side_effects(instance: &Instance, plan: &InstancePlan) -> Vec<String> {
-    let tasks_on = |workers: &[String]| {
-        format!("{} on {}", output::format_count(workers.len(), "task"), output::format_names(workers))
-    };
-    let mut effects: Vec<_> = plan::describe_separations(plan).collect();
-    if instance.window.is_some() {
-        for (verb, workers) in [("restarts", &plan.restart), ("may restart", &plan.may_restart)] {
-            if !workers.is_empty() {
-                effects.push(format!("{verb} {} without waiting for the maintenance window", tasks_on(workers)));
-            }
-        }
+    let mut restarting =
+        Vec::from_iter(plans.iter().filter(|it| !(it.restart.is_empty() && it.may_restart.is_empty())));
+    if !restarting.is_empty() {
+        let query = InstanceQuery { brief: true, ..InstanceQuery::default() };
+        let instances = remote.api.call(instances::LIST, []).query(&query).await?;
+        restarting.retain(|plan| instances.iter().any(|it| it.instance == plan.instance && it.window.is_some()));
     }
-    if let Some(label) = &instance.per
-        && !plan.end.is_empty()
-    {
-        effects.push(format!("ends {}; the data stays with the {label} that it was written for", tasks_on(&plan.end)));
+    if !restarting.is_empty() {
+        let names = Vec::from_iter(restarting.iter().map(|plan| plan.instance.as_str())).join(", ");
+        clauses.push(format!("this may restart {names} without waiting for the maintenance window"));
     }
-    effects
+    Ok(clauses)
 }
 
 /// Prints what a change of labels would do to tasks.

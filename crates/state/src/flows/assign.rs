@@ -62,6 +62,8 @@ impl Flows {
                     Task {
                         data_note: data_notes.remove(&node.id),
                         previous_group: other_data.map(|location| location.group.clone()).unwrap_or_default(),
+                        is_regrouped: other_data.is_none()
+                            && self.locations.at(&placing, node.id).is_some_and(|it| it.is_regrouped),
                         ..Task::new(&placing, node, new_revision)
                     }
                 }

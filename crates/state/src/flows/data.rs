@@ -6,11 +6,13 @@ mod known;
 mod locations;
 mod pins;
 mod recorder;
+mod relabelling;
 mod removals;
 
 pub(crate) use known::{KnownData, KnownDataKey};
 pub(crate) use locations::Location;
 pub use locations::Locations;
+pub use relabelling::{DataFate, Relabelling};
 
 use crate::flows::options::{Distribution, InstanceSpec, WhenLost};
 use longshore_wire::app::Flow;

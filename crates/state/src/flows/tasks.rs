@@ -55,6 +55,10 @@ pub struct Task {
     /// Set if the worker had data of another group when the task was placed.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub(crate) previous_group: Labels,
+    /// Set if an operator has given `group` the data that the worker wrote for another. The worker is then told no
+    /// group, so that it does not set that data aside.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub(crate) is_regrouped: bool,
     /// The revision of the assignment. It increases when the task gets another specification or other secret
     /// values, or must restart.
     pub revision: u64,
@@ -144,6 +148,7 @@ impl Task {
             node: node.id,
             group: with_group(&Labels::default(), instance.per.as_deref(), Some(node)),
             previous_group: Labels::default(),
+            is_regrouped: false,
             revision,
             oldest_revision: revision,
             update: 0,

@@ -116,7 +116,7 @@ impl Instance {
         if self.per.is_some() { self.group_of(worker) } else { worker.label(self.site_label()).flatten() }
     }
 
-    pub(super) fn selects(&self, worker: &Node) -> bool {
+    pub fn selects(&self, worker: &Node) -> bool {
         Selector::parse_for_flow(&self.selector).is_ok_and(|selector| selector.matches(worker, worker.state))
     }
 }

@@ -1,18 +1,21 @@
 //! Tests of `--per`: counts and pins belong to a label's value.
 
 use super::fixture::Fixture;
-use super::{capacity, commit, connected, id, register, start, start_per_site};
-use longshore_state::placement::Placer;
+use super::{EPOCH, capacity, commit, connected, id, register, start, start_per_site};
+use longshore_state::placement::DataFate::{self, Keep, Release};
 use longshore_state::placement::UnplacedCause::{
     self, MissingLabel, NoWorker, NotConnected, PinnedData, PreviousTask, Restored,
 };
+use longshore_state::placement::{Placer, Relabelling};
 use longshore_state::reconcile::{Reconciliation, Step};
 use longshore_state::{
     Assignment, Command, DesiredInstanceState, InstanceSpec, LEVEL, Move, Update, UpgradeOptions, UpgradeTarget,
     WhenLost,
 };
+use longshore_wire::deployment::DeploymentStatus;
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::schedule::TickClaim;
-use longshore_wire::task::{NodeState, TaskState};
+use longshore_wire::task::{DesiredNodeState, NodeState, TaskState, TaskStatus};
 use longshore_wire::worker::Report;
 use longshore_wire::{Code, Digest, RequestId};
 use proptest::prelude::*;
@@ -303,4 +306,101 @@ proptest! {
             }
         }
     }
+}
+
+/// Lets the task on a worker report files.
+fn write_files(fixture: &mut Fixture, worker: usize) {
+    let task = fixture.state.flows().tasks().at("db", id(worker)).unwrap();
+    let data = serde_json::from_value(json!({"has_files": true})).unwrap();
+    let deployment = Some(Box::new(DeploymentStatus { version: task.version, data, ..Default::default() }));
+    let status = TaskStatus { deployment, ..task.current_status().unwrap().clone() };
+    let report = fixture.state.report_command(id(worker), EPOCH, &[status], vec![]).unwrap();
+    commit(&mut fixture.state, report).unwrap();
+}
+
+fn plan_labels(fixture: &Fixture, workers: &[usize], labels: &str, fate: DataFate) -> (Relabelling, String) {
+    let nodes = Vec::from_iter(workers.iter().copied().map(id));
+    let plan = fixture.state.flows().plan_relabelling(&nodes, (&labels.parse().unwrap(), &[]), fate).unwrap();
+    let dangers = Vec::from_iter(plan.empty_starts.values().flatten().cloned()).join("; ");
+    (plan, dangers)
+}
+
+/// Commits a change of labels as the API does, and returns the group that each task's worker is told.
+fn relabel(fixture: &mut Fixture, workers: &[usize], labels: &str, fate: DataFate) -> Vec<String> {
+    let data = plan_labels(fixture, workers, labels, fate).0.left_data;
+    let nodes = workers.iter().copied().map(id).collect();
+    commit(&mut fixture.state, Command::SetLabels { nodes, set: labels.parse().unwrap(), removed: vec![] }).unwrap();
+    for (node, instance) in data {
+        let command = match fate {
+            Keep => Command::SetDataLocation { instance, app: "app".into(), node, present: true },
+            Release => Command::AcceptEmptyData(vec![node]),
+        };
+        commit(&mut fixture.state, command).unwrap();
+    }
+    fixture.settle();
+    told_groups(fixture)
+}
+
+fn told_groups(fixture: &Fixture) -> Vec<String> {
+    let flows = fixture.state.flows();
+    flows.tasks().iter().map(|task| flows.deployments().spec(task).unwrap().data.group.to_string()).collect()
+}
+
+#[test]
+fn labels_that_would_start_a_task_without_its_data_are_dangers() {
+    let mut fixture = one_per_site("keep");
+    assert_eq!(plan_labels(&fixture, &[0], "site=c", Release).1, "", "no task has files");
+    write_files(&mut fixture, 0);
+    write_files(&mut fixture, 2);
+    for (workers, labels, fate, expected) in [
+        (&[0, 1][..], "site=c", Release, "db would start without its data on w0, which belongs to site=a"),
+        (&[0], "site=c", Keep, "db would start without its data on another worker of site=a"),
+        (&[1], "site=c", Keep, "db would start without data for site=c"),
+        (&[2], "site=a", Keep, "site=a has its own db, which would not use the data on w2"),
+        (&[0, 1], "site=c", Keep, ""),
+        (&[1], "site=b", Release, ""),
+        (&[0, 1], "site=a, rack=7", Release, ""),
+    ] {
+        let dangers = plan_labels(&fixture, workers, labels, fate).1;
+        assert_eq!(dangers.split(" (").next(), Some(expected), "{workers:?} {labels} {fate:?}");
+    }
+    fixture.stop("db");
+    assert!(plan_labels(&fixture, &[2], "site=c", Release).1.contains("belongs to site=b"));
+}
+
+#[test]
+fn renamed_site_keeps_its_data_and_a_moved_worker_starts_empty() {
+    for policy in ["keep", "pinned"] {
+        let mut fixture = sites(policy);
+        fixture.drain(0);
+        fixture.run(start_per_site("db", "1", ""));
+        write_files(&mut fixture, 1);
+        write_files(&mut fixture, 2);
+        fixture.run(Command::SetDesiredState { nodes: vec![id(0)], desired: DesiredNodeState::Ready, grace_ms: None });
+        fixture.run(connected(0, NodeState::Ready));
+        assert_eq!(relabel(&mut fixture, &[0, 1], "site=c", Keep), ["", "site=b"]);
+        assert_eq!(fixture.tasks(), ["db@w1", "db@w2"]);
+        assert_eq!(fixture.state.flows().former_workers("db").count(), 0, "site a is not missed");
+
+        // The worker may not have started the task yet, and so may still know the data as that of site a.
+        fixture.stop("db");
+        fixture.reload();
+        fixture.run(start_per_site("db", "1", ""));
+        assert_eq!(told_groups(&fixture), ["", "site=b"]);
+        assert_eq!(relabel(&mut fixture, &[2], "site=d", Release), ["", "site=d"]);
+        assert_eq!(relabel(&mut fixture, &[0, 1], "site=e", Release), ["site=e", "site=d"]);
+    }
+}
+
+#[test]
+fn label_that_moves_an_unpinned_task_from_its_data_is_a_danger() {
+    let mut fixture = Fixture::at_level("keep", SAFE_DEFAULTS - 1);
+    fixture.label(0, "kind=db");
+    fixture.run(start("db", "1", "kind=db"));
+    write_files(&mut fixture, 0);
+    assert_eq!(plan_labels(&fixture, &[0], "kind=web", Release).1, "", "no other worker could run it");
+    assert_eq!(plan_labels(&fixture, &[1], "kind=db", Release).1, "");
+    fixture.label(1, "kind=db");
+    let expected = "db would start on another worker, without its data on w0";
+    assert_eq!(plan_labels(&fixture, &[0], "kind=web", Release).1, expected);
 }

@@ -5,17 +5,20 @@ use crate::api::middleware::site::Site;
 use crate::api::views::changes;
 use crate::api::views::interruptions::Interruptions;
 use crate::api::views::nodes::{failed_jobs, missing_data};
-use crate::api::views::read::parse_selector;
+use crate::api::views::read::{parse_selector, scan};
 use crate::api::{Api, Context};
 use crate::consensus::audit::mark_audited;
-use longshore_api::Consistency;
 use longshore_api::nodes::{self, LabelPlan, LabelTarget, NodeSelector, NodeUpdate};
+use longshore_api::{Consent, Consents, Consistency, Danger};
 use longshore_http::{Input, Problem};
+use longshore_state::placement::{DataFate, Relabelling};
 use longshore_state::{Command, MAX_NODES_PER_COMMAND, Node, State};
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 /// Changes the desired state and the labels of one node.
 pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<nodes::Node, Problem> {
@@ -35,7 +38,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), NodeUpdate>) -> Result<
     let interruptions = interruptions(&api, &[node.id], &change);
     consents.check(interruptions.dangers.clone())?;
     let interruptions = interruptions.on(node.id);
-    commit_node_update(&api, &change, addressed_roles(&state, node, &name, &change)?).await?;
+    commit_node_update(&api, &change, consents, addressed_roles(&state, node, &name, &change)?).await?;
     let after = site.view(api.read_after_write().await);
     let node = after
         .nodes()
@@ -67,7 +70,7 @@ pub(super) async fn update_all(
     let before = api.group.state();
     let interruptions = interruptions(&api, &nodes, &change);
     consents.check(interruptions.dangers.clone())?;
-    commit_node_update(&api, &change, nodes.clone()).await?;
+    commit_node_update(&api, &change, consents, nodes.clone()).await?;
     let after = site.view(api.read_after_write().await);
     let describe = |node: &Node| {
         let interruptions = interruptions.on(node.id);
@@ -95,6 +98,12 @@ fn interruptions(api: &Context, workers: &[NodeId], change: &NodeUpdate) -> Inte
 fn with_ended_tasks(mut described: nodes::Node, before: &State, node: &Node, change: &NodeUpdate) -> nodes::Node {
     let Some(old) = before.nodes().node(node.id).filter(|_| !change.labels.is_empty()) else { return described };
     described.ended_instances = before.flows().tasks_ended_by_labels(old, node).map(|it| it.instance.clone()).collect();
+    if change.keep_data {
+        // A renamed site gets its tasks back at once.
+        described
+            .ended_instances
+            .retain(|name| before.flows().instances().get(name).is_some_and(|it| !it.selects(node)));
+    }
     if !described.ended_instances.is_empty() || before.flows().labels_lose_site_dir(old, node) {
         // A label that the worker had joined with is gone if the change has removed it.
         let former = |name| if old.labels.get(name) == node.labels.get(name) { &old.set_labels } else { &old.labels };
@@ -128,7 +137,12 @@ pub(super) async fn plan_labels(api: Api, input: Input<0, LabelTarget, NodeUpdat
     let mut names = changes::sorted_names(&state, nodes.iter().copied());
     // Both roles of a machine have the same name.
     names.dedup();
-    let (_, plan) = changes::plan(&state, &Command::SetLabels { nodes, set, removed })?;
+    let mut relabelling = scan(|| state.flows().plan_relabelling(&nodes, (&set, &removed), data_fate(&input.body)))?;
+    let (_, mut plan) = changes::plan(&state, &Command::SetLabels { nodes, set, removed })?;
+    for plan in &mut plan {
+        let empty_starts = relabelling.empty_starts.remove(&plan.instance).unwrap_or_default();
+        plan.dangers.extend(empty_starts.into_iter().map(|text| Danger::new(Consent::Empty, text)));
+    }
     Ok(LabelPlan { nodes: names, plan })
 }
 
@@ -161,8 +175,13 @@ fn authorize_site<const N: usize, Q: DeserializeOwned + 'static>(
     Ok(site)
 }
 
-/// Commits the change of labels and desired state for the given nodes.
-async fn commit_node_update(api: &Context, change: &NodeUpdate, nodes: Vec<NodeId>) -> Result<(), Problem> {
+/// Commits the change of labels and desired state for the given nodes, unless it starts a task without its data unasked.
+async fn commit_node_update(
+    api: &Context,
+    change: &NodeUpdate,
+    consents: Consents,
+    mut nodes: Vec<NodeId>,
+) -> Result<(), Problem> {
     let desired = match change.state {
         None => None,
         Some(nodes::WantedState::Ready) => Some(DesiredNodeState::Ready),
@@ -176,16 +195,27 @@ async fn commit_node_update(api: &Context, change: &NodeUpdate, nodes: Vec<NodeI
         return Err(Problem::invalid("empty: needs the state `ready`"));
     }
     let (set, removed) = parse_labels(change)?;
+    let (state, fate, is_ready) = (api.group.state(), data_fate(change), desired == Some(DesiredNodeState::Ready));
+    let mut relabelling = Relabelling::default();
+    if !change.labels.is_empty() {
+        // This also validates the labels: the desired state must not change if they are rejected.
+        relabelling = scan(|| state.flows().plan_relabelling(&nodes, (&set, &removed), fate))?;
+    }
+    let of_spares = nodes.iter().filter(|_| is_ready).flat_map(|node| describe_missing_data(&state, *node));
+    let empty_starts = relabelling.empty_starts.into_values().flatten().chain(of_spares);
+    let consents = consents.with(Consent::Empty, change.empty);
+    consents.check(empty_starts.map(|text| Danger::new(Consent::Empty, text)))?;
+    // A renamed site must have its data before its other workers join it.
+    nodes.sort_by_cached_key(|node| !state.flows().locations().has_known_data(*node));
     for nodes in nodes.chunks(MAX_NODES_PER_COMMAND) {
         let mut commands = Vec::new();
         if !change.labels.is_empty() {
-            if desired.is_some() {
-                // Validate the labels first: the state must not change if they are rejected.
-                api.group.state().nodes().labels_after_change(nodes, &set, &removed)?;
-            }
             commands.push(Command::SetLabels { nodes: nodes.to_vec(), set: set.clone(), removed: removed.clone() });
         }
-        if change.empty && nodes.iter().any(|node| api.group.state().flows().locations().has_known_data(*node)) {
+        let left_data = Vec::from_iter(relabelling.left_data.extract_if(.., |(node, _)| nodes.contains(node)));
+        commands.extend(settle_data(&state, left_data, fate)?);
+        let accepts_empty = is_ready && consents.contains(Consent::Empty);
+        if accepts_empty && nodes.iter().any(|node| state.flows().locations().has_known_data(*node)) {
             commands.push(Command::AcceptEmptyData(nodes.to_vec()));
         }
         if let Some(desired) = desired {
@@ -198,6 +228,44 @@ async fn commit_node_update(api: &Context, change: &NodeUpdate, nodes: Vec<NodeI
         }
     }
     Ok(())
+}
+
+/// Returns the commands that follow a change of labels, and decide about the data of the groups that workers have left.
+fn settle_data(state: &State, left_data: Vec<(NodeId, String)>, fate: DataFate) -> Result<Vec<Command>, Failure> {
+    match fate {
+        _ if left_data.is_empty() => Ok(Vec::new()),
+        DataFate::Release => {
+            let workers = BTreeSet::from_iter(left_data.into_iter().map(|(node, _)| node));
+            Ok(vec![Command::AcceptEmptyData(Vec::from_iter(workers))])
+        }
+        DataFate::Keep if state.level() < SAFE_DEFAULTS => {
+            let message = format!(
+                "--keep-data needs feature level {SAFE_DEFAULTS}; upgrade all control nodes, and see `longshore cluster level`"
+            );
+            Err(Failure::new(Code::Unsupported, message))
+        }
+        DataFate::Keep => {
+            let keep = |(node, instance): (NodeId, String)| {
+                let app = state.flows().instances().get(&instance)?.app.clone();
+                Some(Command::SetDataLocation { instance, app, node, present: true })
+            };
+            Ok(left_data.into_iter().filter_map(keep).collect())
+        }
+    }
+}
+
+fn data_fate(change: &NodeUpdate) -> DataFate {
+    if change.keep_data { DataFate::Keep } else { DataFate::Release }
+}
+
+/// Names the tasks that a replacement would start without the data of the machine that it has replaced.
+fn describe_missing_data(state: &State, node: NodeId) -> impl Iterator<Item = String> {
+    state.flows().data().missing_data(node).into_iter().map(move |instance| {
+        let name = state.nodes().node_name(node);
+        format!(
+            "{instance} would start without its data on {name}, which has replaced a machine (first run `longshore data load {instance} {name} FILE`)"
+        )
+    })
 }
 
 /// Returns the labels to set and the names of the labels to remove.

@@ -34,6 +34,9 @@ pub(crate) struct Location {
     /// Under `--per`, the label for whose value the data was written.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub(crate) group: Labels,
+    /// See [`Task::is_regrouped`](crate::flows::tasks::Task).
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub(crate) is_regrouped: bool,
 }
 
 impl Location {

@@ -10,12 +10,13 @@ use crate::flows::options::WhenLost;
 use crate::flows::record::Instance;
 use crate::flows::tables::{Apps, Instances, Tasks};
 use crate::flows::tasks::Task;
+use crate::flows::vacancies::Vacancies;
 use crate::nodes::Nodes;
 use crate::outcome::{Outcome, Reply};
+use longshore_wire::NodeId;
 use longshore_wire::data::{DataContents, DataPolicy};
 use longshore_wire::level::{GATE, INCIDENTS, SAFE_DEFAULTS};
 use longshore_wire::task::TaskState;
-use longshore_wire::{Labels, NodeId};
 
 /// With more records than this beyond the number of tasks, those without a task are forgotten.
 const MAX_UNUSED_RECORDS: usize = 100_000;
@@ -25,7 +26,8 @@ pub(crate) struct DataRecorder<'a> {
     nodes: &'a Nodes,
     apps: &'a Apps,
     instances: &'a Instances,
-    tasks: &'a Tasks,
+    tasks: &'a mut Tasks,
+    vacancies: &'a mut Vacancies,
     locations: &'a mut Locations,
     catalog: Catalog<'a>,
 }
@@ -71,9 +73,56 @@ impl DataRecorder<'_> {
 
     /// Lets tasks that are placed on a worker start without the data that it was known to have.
     pub(crate) fn accept_empty_data(&mut self, node: NodeId) {
+        if self.nodes.level() >= SAFE_DEFAULTS {
+            self.release_data_of_left_groups(node);
+        }
         let unused = self.locations.known_data_on(node).filter(|((_, name, _), _)| self.tasks.at(name, node).is_none());
         for key in unused.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.locations.known.remove(&key);
+        }
+    }
+
+    /// Releases the pins that would keep both a worker's old group and its new one from starting a task.
+    fn release_data_of_left_groups(&mut self, node: NodeId) {
+        for (_, name, app) in Vec::from_iter(self.locations.known_data_on(node).map(|(key, _)| key.clone())) {
+            if self.has_left_group(&(name.clone(), app.clone(), node)) {
+                self.locations.unpin(&name, node);
+                if let Some(known) = self.locations.known.get_mut(&(node, name, app)) {
+                    known.is_released = true;
+                }
+            }
+        }
+    }
+
+    /// Whether a worker's task, or its files, are of another group than the one that the worker is in now.
+    fn has_left_group(&self, (name, app, node): &Key) -> bool {
+        let instance = self.instances.get(name).filter(|instance| instance.app == *app);
+        let Some(label) = instance.and_then(|instance| instance.per.as_ref()) else { return false };
+        let has_files = self.locations.known.contains_key(&(*node, name.clone(), app.clone()));
+        let recorded = match self.tasks.at(name, *node) {
+            Some(task) => Some(&task.group),
+            None => self.locations.get(name, app, *node).filter(|_| has_files).map(|location| &location.group),
+        };
+        let current = self.nodes.node(*node).and_then(|worker| worker.group(label));
+        recorded.and_then(|group| group.get(label)?).zip(current).is_some_and(|(old, new)| old != new)
+    }
+
+    /// Gives a worker's data to its current group. A task that is stopping moves too, so that the group waits for it.
+    fn regroup(&mut self, (name, app, node): Key) {
+        let Some((instance, worker)) = self.instances.get(&name).zip(self.nodes.node(node)) else { return };
+        let group = with_group(&Default::default(), instance.per.as_deref(), Some(worker));
+        if let Some(location) = self.locations.at(instance, node).cloned() {
+            self.locations.insert(Location { group: group.clone(), is_regrouped: true, ..location });
+        }
+        if let Some(known) = self.locations.known.get_mut(&(node, name.clone(), app)) {
+            known.group = group.clone();
+        }
+        self.tasks.modify(&name, node, |task| {
+            task.group = group;
+            task.is_regrouped = true;
+        });
+        if instance.selects(worker) {
+            self.vacancies.dismiss(&[(node, name)]);
         }
     }
 
@@ -141,6 +190,10 @@ impl DataRecorder<'_> {
 
     /// Records that a worker has an instance's data, or removes that record if `present` is false.
     pub(crate) fn set_data_location(&mut self, key: Key, present: bool) -> Outcome {
+        if present && self.nodes.level() >= SAFE_DEFAULTS && self.has_left_group(&key) {
+            self.regroup(key);
+            return Ok(Reply::Done);
+        }
         // The operator has decided what the next task finds.
         self.locations.known.remove(&(key.2, key.0.clone(), key.1.clone()));
         if present {
@@ -168,14 +221,24 @@ impl DataRecorder<'_> {
     /// Records that a worker has an instance's data, last used at the current log index.
     fn record_location(&mut self, (instance, app, node): Key, pinned: bool) {
         let node_name = self.nodes.node_name(node).to_string();
-        let recorded = match (self.tasks.at(&instance, node), self.locations.get(&instance, &app, node)) {
-            (Some(task), _) => task.group.clone(),
-            (None, Some(location)) if location.pinned => location.group.clone(),
-            (None, _) => Labels::default(),
+        let (recorded, is_regrouped) = match (self.tasks.at(&instance, node), self.locations.get(&instance, &app, node))
+        {
+            (Some(task), _) => (task.group.clone(), task.is_regrouped),
+            (None, Some(location)) if location.pinned => (location.group.clone(), location.is_regrouped),
+            (None, _) => Default::default(),
         };
         let per = self.instances.get(&instance).and_then(|instance| instance.per.as_deref());
         let group = with_group(&recorded, per, self.nodes.node(node));
-        self.locations.insert(Location { instance, app, node, node_name, index: self.nodes.applied, pinned, group });
+        self.locations.insert(Location {
+            instance,
+            app,
+            node,
+            node_name,
+            index: self.nodes.applied,
+            pinned,
+            group,
+            is_regrouped,
+        });
         self.locations.evict_oldest();
     }
 }
@@ -192,7 +255,8 @@ impl Flows {
             nodes: &self.auth.nodes,
             apps: &self.apps,
             instances: &self.instances,
-            tasks: &self.tasks,
+            tasks: &mut self.tasks,
+            vacancies: &mut self.vacancies,
             locations: &mut self.locations,
             catalog: Catalog { apps: &self.apps, instances: &self.instances },
         }

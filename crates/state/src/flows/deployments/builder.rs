@@ -60,7 +60,7 @@ impl Deployments<'_> {
                 policy,
                 chosen_revision: spec.chosen_revision,
                 app_removed: self.nodes.last_removal(&instance.app),
-                group: task.group.clone(),
+                group: if task.is_regrouped { Default::default() } else { task.group.clone() },
                 previous_group: task.previous_group.clone(),
             },
             paused: instance.desired_state == DesiredInstanceState::Paused,
