@@ -26,6 +26,9 @@ def lasting(step: str, words: set[str]) -> set[str]:
     # Only an instance that has failed keeps its reasons for not having settled.
     if step != "flow show alarm":
         words = {word for word in words if ".convergence.reasons[]" not in word}
+    # The step before has restarted this task, which counts as working only once it is ready again.
+    if step == "task restart scale@w1":
+        words = {word for word in words if not word.startswith(".interruptions")}
     # A task has this number only once its worker has reported a download. A null matches every type.
     words = {word.replace(".downloaded_bytes:number", ".downloaded_bytes:null") for word in words}
     # Progress lines appear only if a transfer is slow.
