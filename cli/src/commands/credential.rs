@@ -1,13 +1,13 @@
 //! `longshore credential`: manages node credentials. Secrets are generated locally; the cluster gets only verifiers.
 
-use super::secret::key::generate_control_secret;
 use crate::args::credential::{Create, Credential, CredentialName, RoleName, Rotate};
 use crate::common::Remote;
 use crate::output::print_fields;
 use crate::output::{self, Format, Table, cell, sanitize};
 use anyhow::Context as _;
-use longshore_api::admissions;
 use longshore_api::credentials::{self, CredentialDetails, CredentialRole, FinishQuery, NewCredential};
+use longshore_api::{Code, admissions, secrets};
+use longshore_storage::SecretKey;
 use longshore_transport::{Secret, make_verifier, make_verifier_with_salt};
 use longshore_wire::Role;
 use longshore_wire::credential::Verifier;
@@ -105,8 +105,18 @@ async fn rotate(remote: &Remote, name: &str) -> anyhow::Result<()> {
     print_secret(remote, added, &secret, &instructions)
 }
 
+/// Generates a secret. That of a control node carries the cluster's keys, so that it can restore earlier snapshots.
 async fn generate_secret(remote: &Remote, role: Role) -> anyhow::Result<Secret> {
-    if role == Role::Control { generate_control_secret(remote).await } else { Ok(Secret::generate()) }
+    let random = Secret::generate();
+    if role != Role::Control {
+        return Ok(random);
+    }
+    let key_file = match remote.api.call(secrets::SAVE_KEY, []).send().await {
+        Err(error) if matches!(error.code(), Code::NotFound | Code::Unsupported) => return Ok(random),
+        response => response?.idle_timeout(remote.api.timeout()).bytes().await?,
+    };
+    let keys = SecretKey::parse_all(&String::from_utf8_lossy(&key_file));
+    Ok(Secret::from_bytes(SecretKey::carry(random.text(), &keys).as_bytes())?)
 }
 
 /// The JSON output for a new secret: the API response, plus the locally generated secret.

@@ -1,7 +1,7 @@
 //! `longshore secret`: manages values that only tasks can read, and the key that seals them.
 
 mod change;
-pub(super) mod key;
+mod key;
 
 use crate::args::secret::{Secret as Args, Target};
 use crate::common::Remote;

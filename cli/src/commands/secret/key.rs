@@ -6,10 +6,7 @@ use crate::common::Remote;
 use crate::error::{CliError, Exit};
 use crate::output::{self, OutputFile, sanitize};
 use anyhow::Context as _;
-use longshore_api::Code;
 use longshore_api::secrets::{self, RotateKeyQuery, SecretKeyRotated};
-use longshore_storage::SecretKey;
-use longshore_transport::Secret;
 use serde_json::json;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -54,16 +51,6 @@ async fn save(remote: &Remote, file: &Path) -> anyhow::Result<()> {
         let earlier = if keys > 1 { format!(", which now holds {keys} keys") } else { String::new() };
         output::line(&format!("saved the secret key to {}{earlier}; keep it apart from your snapshots", file.display()))
     })
-}
-
-/// Generates a secret for a control node. It carries the cluster's keys, so that it can restore earlier snapshots.
-pub(crate) async fn generate_control_secret(remote: &Remote) -> anyhow::Result<Secret> {
-    let has_no_key = |error: &longshore_api::Error| matches!(error.code(), Code::NotFound | Code::Unsupported);
-    let keys = match download(remote).await {
-        Err(error) if error.downcast_ref().is_some_and(has_no_key) => Vec::new(),
-        text => SecretKey::parse_all(&text?),
-    };
-    Ok(Secret::from_bytes(SecretKey::carry(Secret::generate().text(), &keys).as_bytes())?)
 }
 
 /// Downloads the cluster's keys, one per line.
