@@ -3,10 +3,13 @@
 
 use crate::apps::{DeployQuery, Deployed};
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 routes! {
     /// Lists the images in the app's newest version, which a difference can refer to.
     IMAGES: GET "/v1/apps/{app}/images", Operate, ((), ()) -> Json<Vec<StoredImage>>;
+    /// Says which images the app's next version keeps: those of the newest version that an instance runs or changes to.
+    BASE_IMAGES: GET "/v1/apps/{app}/images/base", Read, ((), ()) -> Json<BaseImages>;
     /// Describes the app's newest version for the encoder of a difference.
     /// The response is the version's SHA-256 in 32 bytes, followed by its signature. It is empty for a new app.
     SIGNATURE: POST "/v1/apps/{app}/signature", Operate, ((), Json<SignatureRequest>) -> Raw;
@@ -56,6 +59,16 @@ responses! {
         pub config: Value,
         /// The `NAME@DIGEST` with which it was pulled.
         pub references: Vec<String>,
+    }
+
+    /// The images of the version that an app's next one follows.
+    pub struct BaseImages {
+        /// The `NAME@DIGEST` of each tag that packing or a worker has resolved.
+        pub references: Vec<String>,
+        /// The number of the latest `apply --pull`, by flow and service.
+        pub pulls: BTreeMap<String, BTreeMap<String, u32>>,
+        /// The number for a new `apply --pull`.
+        pub next_pull: u32,
     }
 
     /// The state of an upload.

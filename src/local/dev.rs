@@ -89,7 +89,7 @@ async fn validate_input(args: &Dev) -> anyhow::Result<Workload> {
             CliError::usage(format!("--arg requires an app directory; set `args` in {}", file.display())).into()
         );
     }
-    let (file, apps) = apply::load(file, None).await?;
+    let (file, apps) = apply::load(file, Default::default(), None).await?;
     let needs_site = apps.flows().any(|(_, flow)| sites::needs_site(flow));
     Ok(Workload { apply_file: Some((file, apps)), needs_site })
 }

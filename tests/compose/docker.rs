@@ -176,7 +176,6 @@ stop.signal = "QUIT"
     }
     let service = run("service", "on worker-1 in /longshore/config");
     assert!(service.contains("root:x:0:0") && service.contains("longshore-probe:*:"), "{service}");
-    assert!(service.contains("the image declares VOLUME /state"), "{service}");
     let short_id = &cli.json(&["node", "list", "--where", "role=worker"])[0]["short_id"];
     wait_logs(&cli, &[&format!("service-{short_id}")], "got QUIT");
     run("oom", "out of memory (its limit is 32 MiB)");

@@ -1,7 +1,8 @@
-//! Tags are resolved once for each version, and pulled images are removed again.
+//! A version is one set of images, which later versions keep, and pulled images are removed again.
 
 mod benchmark;
 mod packing;
+mod pins;
 
 use crate::docker::registry as private;
 use crate::harness::compose::{Fleet, assert_applied};
@@ -57,11 +58,7 @@ fn each_version_keeps_its_image_and_only_pulled_images_are_removed() {
     push(&fleet.engine, "second");
     fleet.cli.text(&["task", "restart", &task]);
     fleet.wait_log("v1 first 2");
-    assert_applied(
-        fleet.apply(&[("compose.yaml", &project(2))], &[]),
-        true,
-        &[&format!("restarted web ({IMAGE}) for a moved tag")],
-    );
+    assert_applied(fleet.apply(&[("compose.yaml", &project(2))], &["--pull"]), true, &[]);
     fleet.wait_log("v2 second 3");
     fleet.cli.text(&["flow", "rollback", "stack", "--detach"]);
     fleet.wait_log("v1 first 4");
@@ -116,18 +113,19 @@ fn a_secret_is_the_login_for_a_private_image() {
     put(&fleet.cli, &["stack/pull"], private::LOGIN);
     assert!(!fleet.wait_log("web | pulled").contains(private::LOGIN));
 
-    // The engine has the tag, but a refusal fails the change. Only a registry that is away does not.
+    // The engine has the tag, but a refusal fails a pull. A version that keeps the image needs no registry.
     let anonymous = ("app.toml", "runtime = 'compose'\n");
-    assert_applied(fleet.apply(&[anonymous], &[]), false, &["if it is private, set `registry_login`"]);
+    assert_applied(fleet.apply(&[anonymous], &["--pull"]), false, &["if it is private, set `registry_login`"]);
     let by_host = |host: &str| app.replace("'pull'", &format!("{{ '{host}' = 'pull' }}"));
     assert_applied(
-        fleet.apply(&[("app.toml", &by_host("ghcr.io"))], &[]),
+        fleet.apply(&[("app.toml", &by_host("ghcr.io"))], &["--pull"]),
         false,
         &["no image is from there", "if it is private, set `registry_login`"],
     );
-    assert_applied(fleet.apply(&[("app.toml", &by_host("127.0.0.1:5000"))], &[]), true, &[]);
+    assert_applied(fleet.apply(&[("app.toml", &by_host("127.0.0.1:5000"))], &["--pull"]), true, &[]);
     drop(registry);
-    assert_applied(fleet.apply(&[("notes", "")], &[]), true, &["because 127.0.0.1:5000 was unreachable"]);
+    assert_applied(fleet.apply(&[("notes", "")], &[]), true, &[]);
+    assert_applied(fleet.apply(&[], &["--pull"]), false, &["connection refused"]);
     fleet.stop();
     assert_nowhere(fleet.single.dir.path(), private::LOGIN.as_bytes());
 }
@@ -235,7 +233,7 @@ fn a_rollback_gets_its_image_after_the_worker_has_dropped_the_archive() {
     fleet.run(&[("compose.yaml", &project("one"))]);
     let archive = fs::read_dir(data.join("cache")).unwrap().next().unwrap().unwrap().path();
     push(&fleet.engine, "second");
-    fleet.upgrade(&[("compose.yaml", &project("two"))]);
+    assert_applied(fleet.apply(&[("compose.yaml", &project("two"))], &["--pull"]), true, &[]);
     // As the worker does after a week.
     fleet.worker.terminate();
     fs::remove_dir_all(archive).unwrap();
@@ -252,7 +250,7 @@ fn a_rollback_gets_its_image_after_the_worker_has_dropped_the_archive() {
     fleet.run(&[("compose.yaml", &project("one"))]);
     assert_eq!(fleet.exec("web", "echo $(hostname) $BUILD"), "one second");
     fleet.cli.text(&["flow", "upgrade", "stack", "--to", "1", "--wait"]);
-    fleet.wait_task(|task| task.to_string().contains("has not run this version before"));
+    assert_eq!(fleet.exec("web", "echo $(hostname) $BUILD"), "zero second");
     fleet.stop();
 }
 

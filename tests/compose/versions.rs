@@ -63,7 +63,7 @@ fn an_env_file_that_only_the_workers_have_can_be_packed() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("compose.yaml"), "services:\n  a: {image: a, env_file: /nonexistent/site.env}\n")
         .unwrap();
-    let options = longshore_archive::PackOptions { name: Some("a".to_owned()) };
+    let options = longshore_archive::PackOptions { name: Some("a".to_owned()), ..Default::default() };
     assert_eq!(longshore_archive::pack(dir.path(), &options, &mut Vec::new()).unwrap().warnings, [""; 0]);
 }
 

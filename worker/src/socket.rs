@@ -9,6 +9,7 @@
 //! its own, for the user that runs it.
 
 mod events;
+mod image_claims;
 mod key_cache;
 mod labels;
 mod listener;
@@ -21,6 +22,7 @@ mod topics;
 mod uplink;
 
 use crate::fence::WorkerName;
+pub(crate) use image_claims::IMAGE_CLAIM_PATH;
 use key_cache::KeyCache;
 pub(crate) use labels::NodeLabels;
 pub(crate) use listener::bind;

@@ -49,7 +49,7 @@ impl UnixIdentity {
         Self { uid: id, gid: id, groups: Vec::new() }
     }
 
-    /// Switches to this user and its groups. The calling process must be single-threaded.
+    /// Switches the calling thread to this user and its groups. Other threads keep their identity.
     pub(crate) fn switch_to(&self) -> io::Result<()> {
         set_thread_groups(&self.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
         set_thread_gid(Gid::from_raw(self.gid))?;

@@ -19,6 +19,9 @@ pub struct Apply {
     /// Leave an instance alone if its change has already failed or was rolled back, apply the rest, and exit with 1
     #[arg(long)]
     pub no_retry: bool,
+    /// Update these services, or all, to the images that their tags name now. Otherwise a new version keeps its images
+    #[arg(long, value_name = "SERVICE", num_args = 0..)]
+    pub pull: Option<Vec<String>>,
     /// Text to store with a new version, beside its git commit
     #[arg(long, value_name = "TEXT", value_parser = super::app::parse_note)]
     pub note: Option<String>,

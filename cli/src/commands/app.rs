@@ -19,6 +19,7 @@ use futures_util::future::LocalBoxFuture;
 use longshore_api::Client;
 use longshore_api::apps::{self, AppDetails, AppRemoved, Deployed, RemoveAppQuery};
 use longshore_archive::Limits;
+use longshore_archive::PackOptions;
 use longshore_wire::Digest;
 use longshore_wire::app::Manifest;
 use longshore_wire::version::VersionDetails;
@@ -28,7 +29,7 @@ use std::fs::File;
 use std::io::Seek as _;
 use std::path::Path;
 
-type Packer = fn(&Path, Option<String>, Option<&Client>) -> anyhow::Result<(AppArchive, longshore_archive::PackReport)>;
+type Packer = fn(&Path, PackOptions, Option<&Client>) -> anyhow::Result<(AppArchive, longshore_archive::PackReport)>;
 
 /// Runs a `longshore app` subcommand.
 pub(crate) async fn app(globals: &Globals, args: App) -> anyhow::Result<()> {
@@ -99,12 +100,27 @@ fn describe_data_retention(removed: &AppRemoved) -> String {
 fn pack(args: Pack) -> anyhow::Result<()> {
     let (report, out) = if let Some(name) = &args.file {
         let mut out = OutputFile::create(name.as_ref())?;
-        (pack_into(&args.dir, args.name, None, out.file(), &|_| Vec::new())?, out)
+        (
+            pack_into(
+                &args.dir,
+                &PackOptions { name: args.name, ..PackOptions::default() },
+                None,
+                out.file(),
+                &|_| Vec::new(),
+            )?,
+            out,
+        )
     } else {
         // The file is named after the app, and the app's name is known only after packing.
         let mut packed =
             tempfile::tempfile_in(".").context("cannot create a temporary file in the current directory")?;
-        let report = pack_into(&args.dir, args.name, None, &mut packed, &|_| Vec::new())?;
+        let report = pack_into(
+            &args.dir,
+            &PackOptions { name: args.name, ..PackOptions::default() },
+            None,
+            &mut packed,
+            &|_| Vec::new(),
+        )?;
         let mut out = OutputFile::create(format!("{}.tar", report.manifest.name).as_ref())?;
         packed
             .rewind()
@@ -225,7 +241,7 @@ async fn open_archive(client: &Client, args: &Deploy, pack: Packer) -> anyhow::R
         let (name, client) = (args.name.clone(), client.clone());
         let packing = longshore_spawn::spawn_blocking(move || {
             let details = source::read_commit(&dir);
-            let (archive, report) = pack(&dir, name, Some(&client))?;
+            let (archive, report) = pack(&dir, PackOptions { name, ..PackOptions::default() }, Some(&client))?;
             Ok::<_, anyhow::Error>((archive, VersionDetails { mounts: report.mounts, ..details }))
         });
         packing.await??

@@ -43,6 +43,7 @@ use longshore_api::instances::{self, Instance, InstanceState, Rollout, RolloutSt
 use longshore_api::tasks::ChangePhase;
 use longshore_api::topics::{self, Retention};
 use longshore_api::{Client, cluster};
+use longshore_archive::PullRequest;
 use longshore_state::{Batch, UpgradeOptions};
 use longshore_wire::deployment::MIN_READY_TIME_MS;
 use longshore_wire::level::{CATCH_UP_WAVES, GATE, MIN_READY, PROBLEMS, SAFE_CHANGES, SHORT_LEASES, TASK_CONFIG};
@@ -76,15 +77,20 @@ pub async fn run(globals: &Globals, args: Apply) -> anyhow::Result<()> {
     }
     // An error in the file is reported even without a cluster.
     let remote = Remote::new(globals).await;
-    let (file, apps) = load(args.file.clone(), remote.as_ref().ok().map(|remote| remote.api.clone())).await?;
+    let pull = match args.pull.as_deref() {
+        None => PullRequest::None,
+        Some([]) => PullRequest::All,
+        Some(services) => PullRequest::Services(services.iter().cloned().collect()),
+    };
+    let (file, apps) = load(args.file.clone(), pull, remote.as_ref().ok().map(|remote| remote.api.clone())).await?;
     apply(&remote?, &file, apps, &args).await
 }
 
 /// Reads an apply file, packs its apps, and validates its flows against their manifests.
-pub async fn load(path: PathBuf, client: Option<Client>) -> anyhow::Result<(ApplyFile, Apps)> {
+pub async fn load(path: PathBuf, pull: PullRequest, client: Option<Client>) -> anyhow::Result<(ApplyFile, Apps)> {
     let load = move || {
         let file = ApplyFile::read(&path)?;
-        let apps = Apps::pack(&file, client.as_ref())?;
+        let apps = Apps::pack(&file, &pull, client.as_ref())?;
         Ok((file, apps))
     };
     longshore_spawn::spawn_blocking(load).await?

@@ -11,11 +11,13 @@ use crate::output::warn;
 use crate::output::{self, Progress, format_size};
 use anyhow::Context as _;
 use longshore_api::apps::{self, AppDetails, PlannedArchive};
-use longshore_api::{Client, Code, Error, cluster, nodes};
+use longshore_api::{Client, Code, Error, ErrorKind, cluster, nodes, uploads};
 use longshore_archive::image::architecture_of;
 use longshore_archive::parts::StoredImage;
 use longshore_archive::template::outdated_archive_warnings;
-use longshore_archive::{ArchiveError, Cluster, Destination, Limits, PackOptions, PackPhase, PackProgress, PackReport};
+use longshore_archive::{
+    ArchiveError, BaseImages, Cluster, Destination, Limits, PackOptions, PackPhase, PackProgress, PackReport,
+};
 use longshore_wire::app::{COMPOSE_RUNTIME, LARGE_FORMAT, LINKS_FORMAT, MAX_SMALL_ARCHIVE_BYTES, Manifest};
 use longshore_wire::level::IMAGES;
 use longshore_wire::version::VersionDetails;
@@ -25,12 +27,12 @@ use std::path::Path;
 
 const WRITE_BUFFER_BYTES: usize = 256 * 1024;
 
-/// Packs an app directory into `out`, and prints any warnings. `name` overrides the app name in the manifest. With
+/// Packs an app directory into `out`, and prints any warnings. With
 /// the `client` of the cluster that will get the archive, this must run on a blocking thread. The archive has holes in
 /// place of the `stored_images`.
 pub(crate) fn pack_into(
     dir: &Path,
-    name: Option<String>,
+    options: &PackOptions,
     client: Option<&Client>,
     out: &mut File,
     stored_images: &dyn Fn(&str) -> Vec<StoredImage>,
@@ -41,11 +43,15 @@ pub(crate) fn pack_into(
         let found = tokio::runtime::Handle::current().block_on(find_destination(client));
         found.map_err(|error| format!("cannot ask the cluster for the platform of its workers: {error}"))
     };
+    let base_images = |app: &str| {
+        let Some(client) = client else { return Ok(BaseImages::default()) };
+        let found = tokio::runtime::Handle::current().block_on(find_base_images(client, app));
+        found.map_err(|error| format!("cannot ask the cluster which images the app runs: {error}"))
+    };
     let mut progress = Progress::new(format!("packing {}", dir.display()), 0);
     let mut on_progress = |step| progress.show(|| describe_packing(step));
-    let cluster = Cluster { destination: &destination, images: stored_images };
-    let packed =
-        longshore_archive::pack_with_progress(dir, &PackOptions { name }, &mut out, &cluster, &mut on_progress);
+    let cluster = Cluster { destination: &destination, images: stored_images, base_images: &base_images };
+    let packed = longshore_archive::pack_with_progress(dir, options, &mut out, &cluster, &mut on_progress);
     let report = match packed {
         Err(ArchiveError::Refused(reason)) => return Err(CliError::usage(output::sanitize(&reason)).into()),
         packed => packed?,
@@ -74,6 +80,19 @@ async fn find_destination(client: &Client) -> Result<Destination, Error> {
         architectures: workers().filter_map(|node| architecture_of(reported_arch(node)?)).map(str::to_owned).collect(),
         accepts_huge: level >= IMAGES && workers().all(|node| node.feature_level >= Some(IMAGES)),
     })
+}
+
+async fn find_base_images(client: &Client, app: &str) -> Result<BaseImages, Error> {
+    match client.call(uploads::BASE_IMAGES, [app]).await {
+        Ok(base) => Ok(BaseImages { references: base.references, pulls: base.pulls, next_pull: base.next_pull }),
+        // An earlier release lacks the route, and a proxy may forbid routes that it does not know.
+        Err(error)
+            if matches!((error.status(), error.kind()), (Some(404 | 405), _) | (Some(403), ErrorKind::Protocol)) =>
+        {
+            Ok(BaseImages::default())
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Describes the progress of packing, for a terminal.

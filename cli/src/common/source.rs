@@ -29,7 +29,7 @@ pub(crate) async fn to_query(client: &Client, details: VersionDetails) -> anyhow
     if details == VersionDetails::default() {
         return Ok(DeployQuery::default());
     }
-    let VersionDetails { commit, dirty, note, mounts, images: _, sites: _, file_labels: _ } = details;
+    let VersionDetails { commit, dirty, note, mounts, images: _, sites: _, file_labels: _, pins: _ } = details;
     if client.call(cluster::STATUS, []).await?.feature_level < ADOPTION {
         warn(note.map(|_| format!("the note is not stored, because that needs feature level {ADOPTION}")).as_deref());
         return Ok(DeployQuery::default());

@@ -13,6 +13,7 @@ mod api_relay;
 mod downloads;
 mod drain;
 mod events;
+mod images;
 mod limits;
 mod outbox;
 mod replaced;
@@ -196,6 +197,11 @@ impl SessionHandler for WorkerHandler {
             class::CLAIM_TICK => {
                 let claim = decode_body(&request.body);
                 request.spawn(claim_tick(this.context.attacher.group.clone(), this.peer.node, claim));
+            }
+            class::CLAIM_IMAGE if this.connection().is_none() => request.reply(Err(not_attached_failure())),
+            class::CLAIM_IMAGE => {
+                let claim = decode_body(&request.body);
+                request.spawn(images::claim(this.context.attacher.group.clone(), this.peer.node, claim));
             }
             class::REMOVALS => {
                 let removals = decode_body(&request.body).and_then(|apps| this.removals(&apps));

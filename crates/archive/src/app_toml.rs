@@ -426,6 +426,7 @@ impl Source<'_> {
             adopt_accept,
             site_dir,
             packed_images: BTreeMap::new(),
+            pulls: BTreeMap::new(),
             permissions,
             entry: self.entry(raw.entry)?,
             health: raw.health.map(|health| self.health(offset, health)).transpose()?,

@@ -13,6 +13,9 @@ use std::process::{Command, ExitStatus, Output, Stdio};
 
 /// Where an archive has the images that packing has built or pulled.
 pub const IMAGES_DIR: &str = ".longshore-images/";
+/// Separates the path of a site's image from its `NAME@DIGEST`, in the path of a link to it. The manifest names only the
+/// images of all sites, because a change there concerns every task.
+pub(crate) const REFERENCE_INFIX: &str = ".reference/";
 /// Continues a sentence about a service that has the key `provider`.
 pub const PROVIDER_REFUSAL: &str = "has a `provider`, which a worker cannot supervise; run it as a container";
 /// The files of which Compose reads the first, unless it is given any.
@@ -208,6 +211,11 @@ pub fn files_of_site(view: &Path, named: &[String]) -> Vec<String> {
     let mut files = explicit_files(view, named);
     files.push(SITE_FILE.to_owned());
     files
+}
+
+/// Whether a `pull_policy` resolves the tag anew for each version. By default, Compose pulls only what is missing.
+pub fn follows_tag(policy: &str) -> bool {
+    matches!(policy, "always" | "refresh" | "daily" | "weekly") || policy.starts_with("every_")
 }
 
 /// Returns the archive path of a service's image. For an image that only one site has, `service` is `DIR/SERVICE`.

@@ -51,8 +51,8 @@ pub use dotenv::Dotenv;
 pub use error::ArchiveError;
 pub use manifest::parse as parse_manifest;
 pub use pack::{
-    Cluster, Destination, PackOptions, PackPhase, PackProgress, PackReport, ProjectError, TEMP_FILE_PREFIX,
-    is_metadata, pack, pack_with_progress,
+    BaseImages, Cluster, Destination, PackOptions, PackPhase, PackProgress, PackReport, ProjectError, PullRequest,
+    TEMP_FILE_PREFIX, is_metadata, pack, pack_with_progress,
 };
 pub use probe::{ProbeError, check_address, http_target};
 pub use read::{Inspection, Limits, inspect, peek};

@@ -9,6 +9,7 @@ mod ignored;
 mod images;
 mod largest;
 mod private;
+mod pulls;
 mod refusal;
 mod screen;
 mod size;
@@ -16,6 +17,7 @@ mod warnings;
 
 pub use collect::is_metadata;
 pub use compose::ProjectError;
+pub use pulls::{BaseImages, PullRequest};
 
 use crate::app_toml::{self, APP_TOML, AppToml};
 use crate::parts::StoredImage;
@@ -51,6 +53,7 @@ const PROGRESS_STEP_BYTES: u64 = 1 << 20;
 pub struct PackOptions {
     /// Overrides the app name in `app.toml`.
     pub name: Option<String>,
+    pub pull: PullRequest,
 }
 
 /// What is known of the cluster that will get an archive.
@@ -68,6 +71,8 @@ pub struct Cluster<'a> {
     pub destination: &'a dyn Fn() -> Result<Destination, String>,
     /// Returns the images of this app that an upload can refer to.
     pub images: &'a dyn Fn(&str) -> Vec<StoredImage>,
+    /// Returns the images that this app's next version keeps. The error is a message for users.
+    pub base_images: &'a dyn Fn(&str) -> Result<BaseImages, String>,
 }
 
 /// The caller's side of one packing.
@@ -77,9 +82,23 @@ struct Session<'a> {
     app: &'a str,
     destination: OnceCell<Result<Destination, String>>,
     stored_images: OnceCell<Vec<StoredImage>>,
+    base_images: OnceCell<Result<BaseImages, String>>,
+    pull: &'a PullRequest,
+    /// See [`PackReport::services`].
+    services: BTreeSet<String>,
 }
 
-impl Session<'_> {
+impl<'a> Session<'a> {
+    fn new(
+        app: &'a str,
+        pull: &'a PullRequest,
+        cluster: &'a Cluster<'a>,
+        on_progress: &'a mut dyn FnMut(PackProgress),
+    ) -> Self {
+        let (destination, stored_images, base_images, services) = Default::default();
+        Self { on_progress, cluster, app, destination, stored_images, base_images, pull, services }
+    }
+
     fn destination(&self) -> Result<&Destination, ProjectError> {
         self.destination
             .get_or_init(self.cluster.destination)
@@ -111,6 +130,8 @@ pub struct PackReport {
     pub notes: Vec<String>,
     /// Where the project of each Compose flow keeps data.
     pub mounts: BTreeMap<String, DataMounts>,
+    /// The names that [`PackOptions::pull`] can have: the Compose services, and the flows of the runtime `docker`.
+    pub services: BTreeSet<String>,
 }
 
 /// A step of packing.
@@ -177,7 +198,11 @@ impl<'a> Meter<'a> {
 /// Fails if the directory is not an app, contains a private or special file or a link that points outside it, exceeds the default
 /// [`Limits`], or cannot be read.
 pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<PackReport, ArchiveError> {
-    let cluster = Cluster { destination: &|| Ok(Destination::default()), images: &|_| Vec::new() };
+    let cluster = Cluster {
+        destination: &|| Ok(Destination::default()),
+        images: &|_| Vec::new(),
+        base_images: &|_| Ok(BaseImages::default()),
+    };
     let io_error = |source| ArchiveError::io("archive", source);
     let mut file = io::BufWriter::new(tempfile::tempfile().map_err(io_error)?);
     let report = pack_with_progress(dir, options, &mut file, &cluster, &mut |_| {})?;
@@ -211,8 +236,8 @@ pub fn pack_with_progress(
     let limits = Limits::default();
 
     let selection = Selection::new(dir, &name, &app)?;
-    let mut session =
-        Session { on_progress, cluster, app: &name, destination: OnceCell::new(), stored_images: OnceCell::new() };
+    let mut session = Session::new(&name, &options.pull, cluster, on_progress);
+    session.add_container_pulls(&mut app)?;
     let projects = compose::add_projects(&selection, &name, &mut app, &mut session)?;
     let (mut files, findings) = collect_files(&selection, &mut app, &projects, session.on_progress)?;
     notes.extend(findings.describe_left_out());
@@ -222,6 +247,7 @@ pub fn pack_with_progress(
     let has_packed_images = app.flows.values().any(|flow| !flow.settings.packed_images.is_empty());
     let accepts_huge = || has_packed_images || session.destination().is_ok_and(|it| it.accepts_huge);
     warnings.extend(size::fit(&files, &mut images, &accepts_huge)?);
+    let services = session.services;
     files.extend(images.entries());
     // A module under a symlinked directory replaces the file that its path resolves to.
     let by_path = files.iter().map(|file| (file.path.as_str(), file)).collect();
@@ -239,18 +265,7 @@ pub fn pack_with_progress(
     let mut manifest = Manifest { format, name: name.clone(), sha256, runtime, flows, requests, files };
     manifest::check(&manifest, &limits)?;
     manifest::check_templated_executables(&manifest)?;
-    let mut json = encode_manifest(&mut manifest, &limits)?;
-    let size = size::of_archive(json.len(), &manifest.files);
-    if size > limits.max_bytes {
-        return Err(collect::too_many_bytes(
-            manifest.files.iter().map(|file| (file.path.as_str(), file.size)),
-            &limits,
-        ));
-    }
-    if size > MAX_SMALL_ARCHIVE_BYTES {
-        manifest.format = HUGE_FORMAT;
-        json = encode_manifest(&mut manifest, &limits)?;
-    }
+    let (json, size) = encode_for_size(&mut manifest, &limits)?;
     let meter = Meter::new(PackPhase::Writing, manifest.files.iter().map(layout::content_len).sum(), on_progress);
     let digest = write_archive(dir, (&libraries, &images), (&json, &manifest.files), meter, out)?;
     warnings.extend(warnings::find(&selection.root, &manifest, &findings.unused_private));
@@ -263,6 +278,7 @@ pub fn pack_with_progress(
         warnings,
         notes,
         mounts,
+        services,
     })
 }
 
@@ -372,6 +388,20 @@ fn app_name_from_dir(dir: &Path) -> Result<String, ArchiveError> {
     let name = name.trim_matches(['-', '_']);
     check_name("app", name).map_err(|_| ArchiveError::NoAppName(canonical))?;
     Ok(name.to_owned())
+}
+
+/// Returns `app.json` and the size of the archive, which may raise its format.
+fn encode_for_size(manifest: &mut Manifest, limits: &Limits) -> Result<(Vec<u8>, u64), ArchiveError> {
+    let mut json = encode_manifest(manifest, limits)?;
+    let size = size::of_archive(json.len(), &manifest.files);
+    if size > limits.max_bytes {
+        return Err(collect::too_many_bytes(manifest.files.iter().map(|file| (file.path.as_str(), file.size)), limits));
+    }
+    if size > MAX_SMALL_ARCHIVE_BYTES {
+        manifest.format = HUGE_FORMAT;
+        json = encode_manifest(manifest, limits)?;
+    }
+    Ok((json, size))
 }
 
 /// Returns the content of `app.json`: indented if that fits the small formats, and otherwise compact. Raises the

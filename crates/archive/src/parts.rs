@@ -1,6 +1,6 @@
 //! Finds the large files of an archive and the layers of its images, without reading their content. All functions block.
 
-use crate::compose::IMAGES_DIR;
+use crate::compose::{IMAGES_DIR, REFERENCE_INFIX};
 use crate::{ArchiveError, Limits, peek};
 use longshore_delta::Part;
 use longshore_wire::Digest;
@@ -66,6 +66,12 @@ pub fn images(archive: &File) -> Result<Vec<StoredImage>, ArchiveError> {
                 |service| digests.get(name).and_then(|it| it.get(service)) == Some(&Digest(sha256).to_string());
             let packed = flow.settings.packed_images.iter().filter(|(service, _)| is_own(*service));
             references.extend(packed.map(|(_, reference)| reference.clone()));
+        }
+        for (path, reference) in manifest.files.iter().filter_map(|file| file.path.split_once(REFERENCE_INFIX)) {
+            let key = path.strip_prefix(IMAGES_DIR).and_then(|it| it.strip_suffix(".tar")?.split_once('/'));
+            if key.and_then(|(flow, service)| digests.get(flow)?.get(service)) == Some(&Digest(sha256).to_string()) {
+                references.insert(reference.to_owned());
+            }
         }
         let config = serde_json::from_slice(&json).ok()?;
         Some(StoredImage { sha256: Digest(sha256), size: range.len() as u64, config, references })

@@ -84,10 +84,10 @@ fn an_unpacked_archive_is_complete_read_only_and_removable() {
 
 #[test]
 fn name_option_overrides_the_app_name() {
-    let options = PackOptions { name: Some("other".to_owned()) };
+    let options = PackOptions { name: Some("other".to_owned()), ..PackOptions::default() };
     let report = pack(app().path(), &options, &mut Vec::new()).unwrap();
     assert_eq!(report.manifest.name, "other");
-    let options = PackOptions { name: Some("Not A Name".to_owned()) };
+    let options = PackOptions { name: Some("Not A Name".to_owned()), ..PackOptions::default() };
     pack(app().path(), &options, &mut Vec::new()).unwrap_err();
 }
 

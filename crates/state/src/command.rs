@@ -286,6 +286,8 @@ pub enum Command {
         node: NodeId,
         claim: longshore_wire::schedule::TickClaim,
     },
+    /// Fixes the image that a tag stands for in one version.
+    PinImage(crate::flows::image_pins::PinImage),
     /// Applies the placement decisions for one instance: which workers gain or lose tasks and partitions.
     Assign(Assignment),
     /// Stops granting leases to those of these workers that are still disconnected. `SetConnected` reverts this.

@@ -14,6 +14,7 @@ mod failed_jobs;
 pub(crate) mod failed_runs;
 pub(crate) mod groups;
 pub(crate) mod hand_run;
+pub(crate) mod image_pins;
 pub(crate) mod instances;
 pub(crate) mod legacy;
 mod min_ready;

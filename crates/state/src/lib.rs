@@ -64,6 +64,7 @@ pub use flows::Flows;
 pub use flows::assign::{Assignment, Move};
 pub use flows::data::Locations;
 pub use flows::delivery::LossHistory;
+pub use flows::image_pins::{ImageDecision, PinImage};
 pub use flows::legacy::WaveResult;
 pub use flows::numbered_specs::Specification;
 pub use flows::options::{

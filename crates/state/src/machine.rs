@@ -260,6 +260,7 @@ impl State {
             Command::RestartTask(task) => self.flows.restart_task(ctx, task),
             Command::StopTask(task) => self.flows.stop_task(task),
             Command::RunNow { instance, node } => self.flows.run_now(ctx, instance, *node),
+            Command::PinImage(pin) => self.flows.pin_image(pin),
             Command::ClaimTick { node, claim } => self.flows.claim_tick(ctx, *node, claim),
             Command::Assign(assignment) => self.flows.assign(ctx, assignment),
             Command::CloseWorkers(workers) => self.flows.close_workers(ctx, workers),

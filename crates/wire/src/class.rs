@@ -39,6 +39,9 @@ pub const LEASE: &str = "lease";
 /// The message class with which a worker claims one scheduled run (a cron tick) of an exclusive task.
 /// [`TickClaim`](crate::schedule::TickClaim) → empty.
 pub const CLAIM_TICK: &str = "claim_tick";
+/// A worker asks which image a tag stands for, or proposes one. [`ImageClaim`](crate::image::ImageClaim) →
+/// [`ImageClaimReply`](crate::image::ImageClaimReply).
+pub const CLAIM_IMAGE: &str = "claim_image";
 /// A worker queries which apps' files it may delete. App names → the removed apps whose data is no longer retained.
 pub const REMOVED_APPS: &str = "removed_apps";
 /// A worker queries app removals. App names → `Vec` of [`Removal`](crate::data::Removal).

@@ -24,6 +24,7 @@ pub mod handshake;
 pub mod health;
 pub mod heartbeat;
 pub mod ids;
+pub mod image;
 pub mod info;
 pub mod job;
 pub mod json;

@@ -71,6 +71,8 @@ pub struct TaskSettings {
     pub registry_logins: BTreeMap<String, String>,
     /// For the runtime `compose`: the text of a [`SiteDir`](crate::site_dir::SiteDir).
     pub site_dir: Option<String>,
+    /// Which of the images that workers pull were requested anew. A higher number resolves the tag again.
+    pub pulls: crate::image::Pulls,
 }
 
 /// The mode and the owner of a mounted file. What is not set keeps its default.
@@ -144,6 +146,7 @@ impl TaskSettings {
             packed_images,
             registry_logins,
             site_dir,
+            pulls,
         } = self;
         level::required([
             (stop_timeout_ms.is_some(), level::TOPICS),
@@ -160,6 +163,7 @@ impl TaskSettings {
             (!adopt_accept.is_empty() || !permissions.is_empty(), level::ADOPTION_WAVES),
             (!packed_images.is_empty(), level::IMAGES),
             (site_dir.is_some(), level::SITE_DIRS),
+            (!pulls.is_empty(), level::SAFE_DEFAULTS),
             (data_from.is_some(), level::BACKUPS),
             (adopt.is_some() || !registry_logins.is_empty(), level::ADOPTION),
             (schedule.as_ref().is_some_and(|schedule| schedule.overdue_ms.is_some()), level::BACKUPS),
@@ -296,6 +300,8 @@ impl_flat_serde! {
             registry_logins: BTreeMap<String, String>,
             #[serde(default, skip_serializing_if = "Option::is_none")]
             site_dir: Option<String>,
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            pulls: crate::image::Pulls,
         }
     }
 }
@@ -407,7 +413,10 @@ impl_flat_serde! {
             #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "deserialize_labels")]
             labels: Option<crate::Labels>,
         }
-        settings {}
+        settings {
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            pulls: crate::image::Pulls,
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! What is recorded with a version of an app, outside its archive, so that an unchanged app stays unchanged.
 
 use crate::data::is_default;
+use crate::image::ImagePin;
 use crate::labels::LabelUse;
 use crate::site_dir::SiteDigests;
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,9 @@ pub struct VersionDetails {
     /// By flow with `files`: the labels that those templates read.
     #[serde(skip_serializing_if = "is_default")]
     pub file_labels: BTreeMap<String, LabelUse>,
+    /// The images that workers pull, by `REPOSITORY:TAG`. They are added as workers resolve the tags.
+    #[serde(skip_serializing_if = "is_default")]
+    pub pins: BTreeMap<String, ImagePin>,
 }
 
 impl VersionDetails {
@@ -82,9 +86,9 @@ pub fn left_behind_warning(instance: &str, before: &DataMounts, after: &DataMoun
 }
 
 /// Names the images or the site directories whose digest differs between two archives, or that only one of them has.
-pub fn changed_keys(
-    before: Option<&BTreeMap<String, String>>,
-    after: Option<&BTreeMap<String, String>>,
+pub fn changed_keys<T: PartialEq>(
+    before: Option<&BTreeMap<String, T>>,
+    after: Option<&BTreeMap<String, T>>,
 ) -> Vec<String> {
     let keys = BTreeSet::from_iter(before.into_iter().chain(after).flat_map(BTreeMap::keys));
     let differs = |key: &&String| before.and_then(|it| it.get(*key)) != after.and_then(|it| it.get(*key));

@@ -254,6 +254,7 @@ fn worker_message_fields_are_documented() {
         adopt: Some(String::new()),
         site_dir: Some(String::new()),
         packed_images: [Default::default()].into(),
+        pulls: [Default::default()].into(),
         adopt_accept: vec![String::new()],
         permissions: [(String::new(), Default::default())].into(),
         registry_logins: [(String::new(), String::new())].into(),
@@ -314,6 +315,13 @@ fn schedule_fields_are_documented() {
         "### TickClaim",
         &TickClaim { task: TaskId(String::new()), revision: 1, tick_ms: 1, token: 1 },
     );
+}
+
+#[test]
+fn image_claim_fields_are_documented() {
+    let (task, archive, name) = (TaskId(String::new()), Digest([0; 32]), String::new());
+    let claim = longshore_wire::image::ImageClaim { task, archive, name, pull: 1, inherits: true, proposal: vec![] };
+    assert_fields_documented("### ImageClaim", &claim);
 }
 
 #[test]

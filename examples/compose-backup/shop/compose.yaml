@@ -1,7 +1,6 @@
 services:
   db:
     image: postgres:16
-    pull_policy: missing
     restart: always
     environment:
       POSTGRES_PASSWORD: ${DB_PASSWORD}
@@ -27,7 +26,6 @@ services:
   # If pg_dump fails, the service exits, and `longshore status` names it.
   dump:
     image: postgres:16
-    pull_policy: missing
     init: true
     restart: always
     depends_on:

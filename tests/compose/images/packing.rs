@@ -34,15 +34,21 @@ fn a_site_needs_no_registry_and_each_version_keeps_the_image_of_its_tag() {
 
     packer.shell(&format!("docker rmi {IMAGE}"));
     push(&packer, "second");
-    let output = assert_applied(fleet.apply_with(&packer, &[], &[]), true, &["changes the image of web\n"]);
-    assert!(!output.contains("moved tag"), "{output}");
+    assert_applied(fleet.apply_with(&packer, &[], &[]), true, &["no changes"]);
+    assert_applied(fleet.apply_with(&packer, &[], &["--pull", "web"]), true, &["changes the image of web\n"]);
+    assert_applied(fleet.apply_with(&packer, &[], &["--pull", "web"]), true, &["no changes"]);
     assert_eq!(fleet.exec("web", "echo $BUILD"), "second");
     fleet.engine.shell("docker image prune -af");
     fleet.cli.text(&["flow", "rollback", "stack"]);
     assert_eq!((fleet.exec("web", "echo $BUILD"), fleet.process("db")), ("first".to_owned(), db));
 
+    // Neither the packer's own copy nor the newest version has the image that the instance runs.
+    assert_applied(fleet.apply_with(&packer, &[("notes", "")], &[]), true, &[]);
+    assert_eq!(fleet.exec("web", "echo $BUILD"), "first");
+
     drop(registry);
-    assert_applied(fleet.apply_with(&packer, &[], &[]), false, &[IMAGE, "set `pull_policy: missing`"]);
+    assert_applied(fleet.apply_with(&packer, &[], &[]), true, &["no changes"]);
+    assert_applied(fleet.apply_with(&packer, &[], &["--pull"]), false, &[IMAGE]);
     fleet.stop();
 }
 
@@ -106,7 +112,7 @@ fn an_image_that_does_not_fit_is_refused_by_name_each_time_and_loaded_once_there
 }
 
 #[test]
-fn a_tag_is_followed_after_its_image_was_packed_or_left_behind() {
+fn an_image_is_kept_when_it_leaves_the_archive_and_when_it_returns() {
     if !has_executables(&["docker-registry", "nsenter"]) {
         return;
     }
@@ -117,12 +123,14 @@ fn a_tag_is_followed_after_its_image_was_packed_or_left_behind() {
     assert!(!output.contains("changes the image"), "{output}");
     // The packer's pull has given the image this name. Only the worker's own names remain.
     fleet.engine.shell(&format!("docker rmi {IMAGE}"));
-    let pulled = fleet.apply(&[("app.toml", &PACKED.1.replace("true", "['db']"))], &[]);
-    let output = assert_applied(pulled, true, &["changes the image of web\n"]);
-    assert!(!output.contains("moved tag"), "{output}");
-
     push(&fleet.engine, "second");
-    assert_applied(fleet.apply(&[("compose.yaml", &project(IMAGE, ", hostname: new"))], &[]), true, &["moved tag"]);
+    assert_applied(fleet.apply(&[("app.toml", &PACKED.1.replace("true", "['db']"))], &[]), true, &[]);
+    assert_eq!(fleet.exec("web", "echo $BUILD"), "first");
+
+    assert_applied(fleet.apply(&[], &["--pull"]), true, &[]);
+    push(&fleet.engine, "third");
+    fleet.engine.shell(&format!("docker pull {IMAGE}"));
+    assert_applied(fleet.apply(&[PACKED], &[]), true, &[]);
     assert_eq!(fleet.exec("web", "echo $BUILD"), "second");
     fleet.stop();
 }
@@ -140,8 +148,7 @@ fn an_image_that_the_cluster_has_is_neither_pulled_nor_saved_again() {
     packer.shell(&format!("docker rmi {IMAGE}"));
     let since = packer.shell("date +%s.%N");
 
-    // Buildx asks the registry itself, so the command needs the engine's network.
-    let apply = format!("nsenter --net --target {} {BINARY} --api {} apply -f", packer.process.id(), fleet.cli.api);
+    let apply = format!("{BINARY} --api {} apply -f", fleet.cli.api);
     let apply = format!("{apply} {}/fleet.toml 2>&1", fleet.engine.dir.path().display());
     assert!(packer.shell(&apply).contains("no changes"));
     let app = fleet.write("stack", &[("compose.yaml", &project(IMAGE, ", hostname: new"))]);
@@ -150,13 +157,37 @@ fn an_image_that_the_cluster_has_is_neither_pulled_nor_saved_again() {
     assert!(!output.contains("changes the image"), "{output}");
     assert_eq!(fleet.exec("web", "echo $(hostname) $BUILD"), "new first");
     let events = packer.shell(&format!("docker events --since {since} --until $(date +%s.%N) --filter type=image"));
-    // Without Buildx, only a pull tells what the tag stands for.
-    let has_buildx = !packer.shell("docker buildx version 2>/dev/null || true").is_empty();
-    assert!(!events.contains(" save "), "{events}");
-    assert!(!(has_buildx && events.contains(" pull ")), "{events}");
+    assert!(!events.contains(" save ") && !events.contains(" pull "), "{events}");
 
     let packed = packer.shell(&format!("{BINARY} app pack {} 2>&1", app.display()));
     let deployed = fleet.cli.json(&["app", "list"])[0]["sha256"].as_str().unwrap().to_owned();
     assert!(packed.contains(&deployed) && output.contains(&deployed), "{deployed}: {packed}\n{output}");
+    fleet.stop();
+}
+
+#[test]
+fn a_local_build_is_packed_anew_and_the_image_of_one_site_is_kept() {
+    if !has_executables(&["docker-registry", "nsenter"]) {
+        return;
+    }
+    let Some(fleet) = Fleet::start() else { return };
+    let packer = Engine::second();
+    let _registry = start_registry(&packer);
+    let build = |name| packer.shell(&format!("docker commit -c 'ENV BUILD={name}' $(docker create box:1 sh) own:1"));
+    push(&packer, "first");
+    build("one");
+    let app = format!("{}site_dir = 'sites/{{{{ node.name }}}}'\n", PACKED.1);
+    let site = format!("services:\n  db: {{image: '{IMAGE}'}}\n");
+    let files =
+        [("app.toml", &*app), ("compose.yaml", &project("own:1", "")), ("sites/worker-1/compose.site.yaml", &site)];
+    assert_applied(fleet.apply_with(&packer, &files, &[]), true, &[]);
+
+    packer.shell(&format!("docker rmi {IMAGE}"));
+    push(&packer, "second");
+    build("two");
+    assert_applied(fleet.apply_with(&packer, &[], &[]), true, &["changes the image of web\n"]);
+    assert_eq!([fleet.exec("web", "echo $BUILD"), fleet.exec("db", "echo $BUILD")], ["two", "first"]);
+    assert_applied(fleet.apply_with(&packer, &[], &["--pull", "db"]), true, &[]);
+    assert_eq!(fleet.exec("db", "echo $BUILD"), "second");
     fleet.stop();
 }

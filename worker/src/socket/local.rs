@@ -1,12 +1,14 @@
 //! The worker's own socket, for the user that runs it. It reports the worker's status, and can drain the worker before
 //! its machine shuts down.
 
+use super::image_claims::{self, IMAGE_CLAIM_PATH};
 use super::uplink::Uplink;
 use crate::fence::WorkerName;
 use crate::status::Status;
-use axum::Router;
 use axum::extract::State;
 use axum::middleware::map_response;
+use axum::routing::post;
+use axum::{Json, Router};
 use longshore_api::nodes::{self, DrainProgress, DrainQuery, NodeState};
 use longshore_http::{Input, Problem, Routes, convert, convert_rejection};
 use longshore_wire::drain::DrainStatus;
@@ -34,12 +36,14 @@ pub(super) struct LocalWorker {
 }
 
 pub(super) fn router<S>(worker: LocalWorker, extra_routes: Routes<S>) -> Router {
+    let uplink = worker.uplink.clone();
     Routes::new(worker)
         .add(nodes::WORKER, get_worker)
         .add(nodes::DRAIN, drain)
         .add(nodes::DRAIN_PROGRESS, |State(worker), _| drain_progress(worker))
         .merge(extra_routes)
         .finish(|endpoint, request| endpoint.call(request))
+        .route(IMAGE_CLAIM_PATH, post(move |Json(claim)| image_claims::relay(uplink, claim)))
         .fallback(async || Problem::from(Failure::new(Code::NotFound, "no such path in the worker socket's HTTP API")))
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .layer(map_response(convert_rejection))

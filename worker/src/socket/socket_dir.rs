@@ -61,7 +61,7 @@ impl SocketDir {
         self.dir.join(short_hash(task.as_str().as_bytes()))
     }
 
-    pub(super) fn worker_socket_path(&self) -> PathBuf {
+    pub(crate) fn worker_socket_path(&self) -> PathBuf {
         self.dir.join("worker.sock")
     }
 }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use longshore_http::kv::{CachedRead, Store};
 use longshore_transport::{Backoff, Session};
 use longshore_wire::data::{Removal, RemovalAction};
+use longshore_wire::image::{ImageClaim, ImageClaimReply};
 use longshore_wire::kv::{Consistency, KvReply, KvRequest, KvResponse, WriteId};
 use longshore_wire::rights::{KeyScope, SiteKeys};
 use longshore_wire::schedule::TickClaim;
@@ -202,6 +203,14 @@ impl Uplink {
     /// [`Code::Conflict`] if permission is denied. After any other failure, the decision is unknown.
     pub(crate) async fn claim_tick(&self, claim: &TickClaim) -> Result<(), Failure> {
         retry(|_| self.request_once(class::CLAIM_TICK, encode(claim))).await.map(drop)
+    }
+
+    /// Asks the cluster which image a tag stands for, or proposes one.
+    ///
+    /// # Errors
+    /// [`Code::Unsupported`] below feature level 14.
+    pub(crate) async fn claim_image(&self, claim: &ImageClaim) -> Result<ImageClaimReply, Failure> {
+        retry(|deadline| self.attempt(class::CLAIM_IMAGE, encode(claim).into(), deadline)).await
     }
 
     /// Queries which of these apps have been removed. Returns an empty list if the query fails.

@@ -11,7 +11,7 @@ use crate::output::warn;
 use anyhow::Context as _;
 use longshore_api::instances::WhenLost;
 use longshore_api::{Client, apps};
-use longshore_archive::{Limits, toml_to_json};
+use longshore_archive::{Limits, PackOptions, PullRequest, toml_to_json};
 use longshore_state::PlacementSpec;
 use longshore_wire::app::{self, Manifest};
 use longshore_wire::data::DataPolicy;
@@ -35,6 +35,8 @@ pub(super) struct Archive {
     pub(super) manifest: Manifest,
     pub(super) sha256: String,
     pub(super) details: VersionDetails,
+    /// What `--pull` can name. An archive file has nothing, because it cannot be changed.
+    services: BTreeSet<String>,
     /// The deployed versions of the app that have the same SHA-256 as this archive.
     pub(super) versions: BTreeSet<u32>,
 }
@@ -53,7 +55,7 @@ pub(super) struct ResolvedFlow {
 
 impl Apps {
     /// Packs the file's apps and resolves its flows. Performs blocking IO.
-    pub(super) fn pack(file: &ApplyFile, client: Option<&Client>) -> anyhow::Result<Self> {
+    pub(super) fn pack(file: &ApplyFile, pull: &PullRequest, client: Option<&Client>) -> anyhow::Result<Self> {
         let mut apps = Self { archives: Vec::new(), resolved: BTreeMap::new() };
         let mut index_by_path = BTreeMap::new();
         for (name, flow) in &file.flows {
@@ -63,7 +65,7 @@ impl Apps {
             let canonical_path = source.canonicalize().map_err(read_error)?;
             let archive = *index_by_path.entry(canonical_path).or_insert(apps.archives.len());
             if archive == apps.archives.len() {
-                let packed = Archive::read(source, client);
+                let packed = Archive::read(source, pull, client);
                 apps.archives.push(packed.map_err(|error| file.error_at(offset, &format!("{error:#}")))?);
             }
             let declared = find_declared_flow(file, flow, &apps.archives[archive].manifest)?.clone();
@@ -88,7 +90,33 @@ impl Apps {
             }
             apps.resolved.insert(name.clone(), ResolvedFlow { archive, declared, args, when_lost });
         }
+        apps.check_pull(pull)?;
         Ok(apps)
+    }
+
+    /// Fails if `--pull` would miss an image that it was meant for.
+    fn check_pull(&self, pull: &PullRequest) -> Result<(), CliError> {
+        let known = BTreeSet::from_iter(self.archives.iter().flat_map(|archive| &archive.services));
+        let has_images = |Archive { manifest, .. }: &&Archive| {
+            manifest
+                .flows
+                .values()
+                .any(|it| it.settings.image.is_some() || manifest.runtime_of(it) == app::COMPOSE_RUNTIME)
+        };
+        let file = self.archives.iter().filter(has_images).find(|archive| !archive.content.source.is_dir());
+        let unknown = match pull {
+            PullRequest::Services(names) => names.iter().find(|name| !known.contains(name)),
+            PullRequest::All | PullRequest::None => None,
+        };
+        if let Some(Archive { content, .. }) = file.filter(|_| unknown.is_some() || *pull == PullRequest::All) {
+            let file = content.source.display();
+            return Err(CliError::usage(format!(
+                "--pull cannot change {file}; set `app` to its directory, or change the tag"
+            )));
+        }
+        let Some(name) = unknown else { return Ok(()) };
+        let known = join_keys(&known.into_iter().map(|name| (name.clone(), ())).collect());
+        Err(CliError::usage(format!("--pull: there is no service '{name}'; the services are: {known}")))
     }
 
     /// Returns the app name of the archive with this index in `archives`.
@@ -150,11 +178,12 @@ impl Apps {
 
 impl Archive {
     /// Reads the manifest of an archive file, or packs a directory.
-    fn read(source: &Path, client: Option<&Client>) -> anyhow::Result<Self> {
-        let mut details = VersionDetails::default();
+    fn read(source: &Path, pull: &PullRequest, client: Option<&Client>) -> anyhow::Result<Self> {
+        let (mut details, mut services) = (VersionDetails::default(), BTreeSet::new());
         let (content, manifest, digest) = if source.is_dir() {
             details = read_commit(source);
-            let (content, report) = AppArchive::pack(source, None, client)?;
+            let (content, report) = AppArchive::pack(source, PackOptions { name: None, pull: pull.clone() }, client)?;
+            services = report.services;
             details.mounts = report.mounts;
             (content, report.manifest, report.digest)
         } else {
@@ -163,7 +192,7 @@ impl Archive {
                 .with_context(|| format!("{} is not a valid archive", source.display()))?;
             (content, archive.manifest, archive.digest)
         };
-        Ok(Self { content, manifest, sha256: digest.to_string(), details, versions: BTreeSet::new() })
+        Ok(Self { content, manifest, sha256: digest.to_string(), details, services, versions: BTreeSet::new() })
     }
 }
 

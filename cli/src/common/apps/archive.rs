@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use longshore_api::apps::{self, DeployQuery, Deployed};
 use longshore_api::uploads::SendQuery;
 use longshore_api::{Client, Code, Error};
-use longshore_archive::PackReport;
+use longshore_archive::{PackOptions, PackReport};
 use longshore_wire::Digest;
 use longshore_wire::app::Manifest;
 use longshore_wire::version::VersionDetails;
@@ -31,6 +31,8 @@ pub(crate) struct AppArchive {
     pub(crate) uploaded_bytes: u64,
     /// Set if the file has holes in place of images that the cluster has.
     omitted: Option<(Manifest, BTreeSet<Digest>)>,
+    /// How it was packed.
+    options: PackOptions,
     difference: Option<Difference>,
 }
 
@@ -42,38 +44,45 @@ impl AppArchive {
     /// Packs a directory, with all its images. Blocks.
     pub(crate) fn pack_whole(
         dir: &Path,
-        name: Option<String>,
+        options: PackOptions,
         client: Option<&Client>,
     ) -> anyhow::Result<(Self, PackReport)> {
-        Self::pack_omitting(dir, name, client, None)
+        Self::pack_omitting(dir, options, client, None)
     }
 
     /// Packs a directory, without the images that the cluster has. Blocks.
     pub(crate) fn pack(
         dir: &Path,
-        name: Option<String>,
+        options: PackOptions,
         client: Option<&Client>,
     ) -> anyhow::Result<(Self, PackReport)> {
-        Self::pack_omitting(dir, name, client, client)
+        Self::pack_omitting(dir, options, client, client)
     }
 
     fn pack_omitting(
         dir: &Path,
-        name: Option<String>,
+        options: PackOptions,
         client: Option<&Client>,
         holder: Option<&Client>,
     ) -> anyhow::Result<(Self, PackReport)> {
         let mut file = tempfile::tempfile().context("cannot create the temporary app archive")?;
         let stored_images = |app: &str| holder.map(|client| difference::stored_images(client, app)).unwrap_or_default();
-        let report = pack_into(dir, name, client, &mut file, &stored_images)?;
+        let report = pack_into(dir, &options, client, &mut file, &stored_images)?;
         file.rewind()?;
         let omitted =
             (!report.omitted_images.is_empty()).then(|| (report.manifest.clone(), report.omitted_images.clone()));
-        Ok((Self { omitted, ..Self::new(dir, file) }, report))
+        Ok((Self { omitted, options, ..Self::new(dir, file) }, report))
     }
 
     fn new(source: &Path, file: File) -> Self {
-        Self { source: source.to_owned(), file, uploaded_bytes: 0, omitted: None, difference: None }
+        Self {
+            source: source.to_owned(),
+            file,
+            uploaded_bytes: 0,
+            omitted: None,
+            options: PackOptions::default(),
+            difference: None,
+        }
     }
 
     /// Returns the SHA-256 of an archive with holes, which only the cluster can compute. `None` for any other.
@@ -138,8 +147,8 @@ impl AppArchive {
     /// Packs the directory again if the file has holes, and then returns the archive's digest.
     async fn fill_holes(&mut self, client: &Client) -> anyhow::Result<Option<Digest>> {
         let Some((manifest, _)) = self.omitted.take() else { return Ok(None) };
-        let (dir, name, client) = (self.source.clone(), manifest.name.clone(), client.clone());
-        let packing = longshore_spawn::spawn_blocking(move || Self::pack_whole(&dir, Some(name), Some(&client)));
+        let (dir, options, client) = (self.source.clone(), self.options.clone(), client.clone());
+        let packing = longshore_spawn::spawn_blocking(move || Self::pack_whole(&dir, options, Some(&client)));
         let (whole, report) = packing.await??;
         let source = self.source.display();
         anyhow::ensure!(report.manifest == manifest, "{source} or one of its images has changed meanwhile; try again");

@@ -102,6 +102,8 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         permissions,
         registry_logins,
         site_dir,
+        // The plan of a change names them.
+        pulls: _,
     } = settings;
     let Limits { memory, cpu, open_files } = limits;
     let ready = match ready {

@@ -86,6 +86,7 @@ pub(super) fn add_projects(
         wanted.extend(project.build(&mut warnings).map_err(failed)?);
         projects.warnings.extend(warnings.iter().map(|warning| format!("flow '{name}': {warning}")));
         let default_timeout = project.default_stop_timeout().max(sites.stop_timeout);
+        flow.settings.pulls = session.pulls(name, project.pullable_services(selected, &sites))?;
         for image in wanted {
             image.add_to(&mut projects.images, name, session).map_err(failed)?;
             super::size::check(&[], &projects.images)?;

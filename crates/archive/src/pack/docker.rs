@@ -27,8 +27,6 @@ pub enum DockerError {
     Failed(ComposeError),
     #[error("{0}; if it is private, run `docker login`")]
     Login(ComposeError),
-    #[error("{0}; to pack this machine's copy, set `pull_policy: missing`")]
-    Pull(ComposeError),
     #[error(
         "Docker has this digest for another CPU, and its classic image store keeps only one; give each platform its own digest, or use the containerd image store ({0})"
     )]
@@ -49,6 +47,17 @@ impl From<ImageError> for DockerError {
     }
 }
 
+/// When packing pulls an image. Of the services that share one, the last in this order decides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PullPolicy {
+    Never,
+    /// If neither the version before nor the engine has it.
+    Missing,
+    /// By `apply --pull`, which passes over local builds.
+    Requested,
+    Always,
+}
+
 /// An image in this machine's engine.
 #[derive(PartialEq, Eq)]
 pub(super) struct Image {
@@ -58,28 +67,24 @@ pub(super) struct Image {
 }
 
 impl Image {
-    /// Pulls the image as a service's `pull_policy` says. Returns a warning.
-    pub(super) fn pull(&self, policy: &str) -> Result<Option<String>, DockerError> {
-        let is_present = || self.inspect().is_ok_and(|image| self.fits(&image));
-        let is_fixed = matches!(policy, "missing" | "if_not_present") || self.name.contains('@');
-        if policy == "never" || (is_fixed && is_present()) {
+    /// Pulls the image as `policy` says. Returns a warning.
+    pub(super) fn pull(&self, policy: PullPolicy) -> Result<Option<String>, DockerError> {
+        let is_present = || self.is_present();
+        let is_fixed = policy == PullPolicy::Missing || self.name.contains('@');
+        if policy == PullPolicy::Never || (is_fixed && is_present()) {
             return Ok(None);
         }
         // stdout is reserved for the caller's output.
         match run(self.command(&["pull"], self.platform.as_deref()).stdout(io::stderr())) {
             // A name without a registry is often that of a local build.
-            Err(cause) if policy != "always" && registry::host_of(&self.name) == DOCKER_HUB && is_present() => {
-                let name = &self.name;
-                Ok(Some(format!(
-                    "this machine's '{name}' is packed, because its pull has failed ({cause}); if that is intended, set `pull_policy: missing`"
-                )))
+            Err(cause) if policy == PullPolicy::Requested && self.is_local_build() => {
+                Ok(Some(format!("this machine's '{}' is packed, because its pull has failed ({cause})", self.name)))
             }
             Err(DockerError::Failed(cause)) => Err(match registry::PullFailure::of(&cause.to_string()) {
                 registry::PullFailure::Unauthorized => DockerError::Login(cause),
                 registry::PullFailure::Other if self.name.contains('@') && self.inspect().is_ok() && !is_present() => {
                     DockerError::DigestOfOtherCpu(cause)
                 }
-                _ if is_present() => DockerError::Pull(cause),
                 _ => DockerError::Failed(cause),
             }),
             pulled => pulled.map(|_| None),
@@ -89,22 +94,48 @@ impl Image {
     /// Returns the stored image that a pull would get, with its reference, if the engine lacks the image.
     pub(super) fn find_at_registry<'a>(
         &self,
-        policy: &str,
+        policy: PullPolicy,
         stored: &'a [StoredImage],
     ) -> Option<(String, &'a StoredImage)> {
-        let fits = |image: &&StoredImage| {
-            self.fits(&json!({"Architecture": image.config["architecture"], "Variant": image.config["variant"]}))
-        };
-        let find = |is_wanted: &dyn Fn(&String) -> bool| {
-            stored.iter().filter(fits).find(|image| image.references.iter().any(is_wanted))
-        };
-        find(&|reference| reference.starts_with(&self.name))?;
-        if policy == "never" || self.inspect().is_ok_and(|image| self.fits(&image)) {
+        self.find_stored(stored, |reference| reference.starts_with(&self.name))?;
+        if policy == PullPolicy::Never || self.is_present() {
             return None;
         }
         let reference = if self.name.contains('@') { self.name.clone() } else { self.resolve_tag()? };
-        let image = find(&|other| *other == reference)?;
+        let image = self.find_stored(stored, |other| other == reference)?;
         Some((reference, image))
+    }
+
+    /// Returns a stored image of this platform that has a wanted reference.
+    pub(super) fn find_stored<'a>(
+        &self,
+        stored: &'a [StoredImage],
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Option<&'a StoredImage> {
+        stored.iter().find(|StoredImage { config, references, .. }| {
+            self.fits(&json!({"Architecture": config["architecture"], "Variant": config["variant"]}))
+                && references.iter().any(|reference| is_wanted(reference))
+        })
+    }
+
+    /// Whether the engine has an image of this name that is from no registry. The containerd image store gives a digest
+    /// to every image, so only the registry can tell.
+    pub(super) fn is_local_build(&self) -> bool {
+        let Some(reference) = self.reference().ok().filter(|_| self.is_present()) else { return false };
+        let Some(exact) = self.at(&reference) else { return true };
+        let Err(error) = run(&mut exact.command(&["pull", "--quiet"], self.platform.as_deref())) else { return false };
+        let is_unreachable = registry::PullFailure::of(&error.to_string()) == registry::PullFailure::Unreachable;
+        !is_unreachable || registry::host_of(&self.name) == DOCKER_HUB
+    }
+
+    /// Returns the image with the digest of a reference, if that has one.
+    pub(super) fn at(&self, reference: &str) -> Option<Self> {
+        let (name, digest) = reference.split_once('@')?;
+        Some(Self { name: format!("{}@{digest}", registry::repository_of(name)), platform: self.platform.clone() })
+    }
+
+    fn is_present(&self) -> bool {
+        self.inspect().is_ok_and(|image| self.fits(&image))
     }
 
     /// Returns `NAME@DIGEST` as the registry has it now. That needs the Buildx plugin.

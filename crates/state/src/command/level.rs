@@ -79,6 +79,7 @@ impl Command {
             Self::Admission(AdmissionCommand::AdmitWithLabels { node: _, labels: _ }) => SAFE_CHANGES,
             Self::Admission(_) | Self::EndLeaseWait | Self::ReleaseInstance(_) => DURABLE_WORKERS,
             Self::RunNow { instance: _, node: _ } | Self::ClaimTick { node: _, claim: _ } => TASK_CONFIG,
+            Self::PinImage(_) => longshore_wire::level::SAFE_DEFAULTS,
             Self::SetPlatform { node: _, platform: _ } => TASK_CONFIG,
             Self::SetCapacity { node: _, capacity: _ } => SAFE_CHANGES,
             Self::SetSiteAddresses { node: _, addresses: _ } => SAFE_CHANGES,

@@ -251,6 +251,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         | Command::CloseWorkers(_)
         | Command::ReleaseWorkers(_)
         | Command::ClaimTick { .. }
+        | Command::PinImage(_)
         | Command::ReleaseLeases { .. }
         | Command::ReportChanges { .. }
         | Command::SetStartError { .. }

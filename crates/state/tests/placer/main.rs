@@ -11,6 +11,7 @@ mod fixture;
 mod gate;
 mod groups;
 mod identity;
+mod image_pins;
 mod lost_runs;
 mod min_ready;
 mod outbox;

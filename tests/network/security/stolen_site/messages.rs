@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 
 /// The classes that a control node accepts from a worker, in the order in which they are tried.
-const ACCEPTED: &str = "attach report changes heartbeat lease claim_tick removed_apps removals own_secret kv topic outbox \
+const ACCEPTED: &str = "attach report changes heartbeat lease claim_tick claim_image removed_apps removals own_secret kv topic outbox \
     outbox.report event members blob.get file.get file.get.zstd file.get.delta service service.providers tunnel api \
     pace node_info service.addresses service.usage drain drain_status";
 /// All others.
@@ -151,6 +151,18 @@ impl Stolen {
             }
             class::CLAIM_TICK => {
                 let claim = schedule::TickClaim { task: self.office.clone(), revision: 1, tick_ms: 1, token: 1 };
+                assert_eq!(self.request(class, &claim).await, forbidden);
+            }
+            class::CLAIM_IMAGE => {
+                let (task, archive, name) = (self.office.clone(), Digest([0; 32]), "web:1".to_owned());
+                let claim = longshore_wire::image::ImageClaim {
+                    task,
+                    archive,
+                    name,
+                    pull: 0,
+                    inherits: true,
+                    proposal: vec![archive],
+                };
                 assert_eq!(self.request(class, &claim).await, forbidden);
             }
             class::REMOVED_APPS | class::REMOVALS => {

@@ -27,7 +27,7 @@ pub(crate) struct Origin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VersionStamp {
     version: u32,
-    digest: Digest,
+    pub(crate) digest: Digest,
     /// The SHA-256 of the arguments.
     args: Digest,
     /// See [`longshore_wire::data::DataSpec::chosen_revision`].

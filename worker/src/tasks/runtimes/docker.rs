@@ -11,10 +11,11 @@
 
 mod account;
 mod check;
+mod volumes;
 
 use super::engine::{
-    ContainerExec, Engine, EngineInfo, Error, OutputDecoder, RUN_LABEL, RegistryLogin, WORKER_LABEL, block_on,
-    elements, ensure_image, worker_id,
+    ContainerExec, Engine, EngineInfo, Error, OutputDecoder, Pull, PullPolicy, RUN_LABEL, RegistryLogin, WORKER_LABEL,
+    block_on, elements, load_image, worker_id,
 };
 use super::plan::{PauseMode, REMOVE_CONTAINER_SUBCOMMAND, RUN_ID_VAR, RunPlan};
 use crate::tasks::process::account::Account;
@@ -23,7 +24,6 @@ use crate::tasks::process::lifecycle::RunOutcome;
 use crate::users::{MAX_PROCESSES, UnixIdentity};
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
-use longshore_archive::compose::entries;
 use longshore_archive::template::Dirs;
 use longshore_wire::shell::{ShellOutput, ShellRequest};
 use longshore_wire::task::{Limits, StopSignal, TaskSpec};
@@ -35,6 +35,7 @@ use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::codec::FramedRead;
+use volumes::Volumes;
 
 /// The mount point of the unpacked archive in the container.
 const APP_DIR: &str = "/longshore/app";
@@ -103,9 +104,9 @@ impl Container {
     }
 
     /// Checks that the engine can run the container, and provides its image. An error is a message for users.
-    pub(crate) async fn prepare(&self, launch: &LaunchSpec, progress: &AtomicU64) -> Result<(), String> {
+    pub(crate) async fn prepare(&self, plan: &RunPlan, progress: &AtomicU64) -> Result<(), String> {
         self.check_engine().await?;
-        self.provide_image(launch, progress).await.map(drop)
+        self.provide_image(plan, progress).await.map(drop)
     }
 
     async fn check_engine(&self) -> Result<EngineInfo, String> {
@@ -114,12 +115,29 @@ impl Container {
     }
 
     /// Pulls or loads the image unless the engine has it, and returns its name.
-    async fn provide_image(&self, launch: &LaunchSpec, progress: &AtomicU64) -> Result<String, String> {
+    async fn provide_image(&self, plan: &RunPlan, progress: &AtomicU64) -> Result<String, String> {
+        let launch = &plan.launch;
         let find = |host| RegistryLogin::find(&launch.variables.0, host);
         let host = longshore_archive::registry::host_of(&self.image);
         let login = find(Some(&host)).or_else(|| find(None));
-        let image = ensure_image(&self.engine, &launch.dir, &self.image, login.as_ref(), progress).await;
-        image.map_err(|error| format!("cannot get the image '{}': {error}", self.image))
+        let (engine, archive, name, pins) = (&self.engine, &*launch.dir, &*self.image, plan.image_pins.as_ref());
+        let provide = async {
+            if name.contains("..") {
+                return Err(Error::other("the image name must not contain '..'"));
+            }
+            if let Some(file) = name.strip_prefix("./") {
+                return load_image(engine, archive, file.trim_start_matches('/'), progress).await;
+            }
+            let pull = pins.and_then(|pins| pins.pulls.values().copied().max()).unwrap_or(0);
+            let (policy, login) = (PullPolicy::Missing, login.as_ref());
+            let provided =
+                Pull { engine, archive, name, policy, platform: None, login, pins, pull, progress }.pin().await?;
+            if let Some(difference) = provided.describe_difference(name) {
+                writeln!(io::stderr(), "warning: {difference}")?;
+            }
+            engine.add_display_name(&provided.image, name).await
+        };
+        provide.await.map_err(|error| format!("cannot get the image '{name}': {error}"))
     }
 
     /// Runs the container until it exits. Returns the exit code, or an error if the code alone does not describe the
@@ -128,12 +146,11 @@ impl Container {
         let not_started = |reason| RunOutcome::NotStarted { reason, permanent: false };
         let run_to_exit = async {
             let security = self.check_engine().await.map_err(not_started)?;
-            let image = self.provide_image(&plan.launch, &AtomicU64::default()).await.map_err(not_started)?;
-            self.warn_of_volumes(&image).await;
+            let image = self.provide_image(plan, &AtomicU64::default()).await.map_err(not_started)?;
             let start_error = |error| not_started(format!("cannot start the container: {error}"));
             let mut config = self.config(image, plan);
             security.adapt_container(&mut config);
-            let output = self.start(config).await.map_err(start_error)?;
+            let output = self.start_with_volumes(config, &plan.launch).await.map_err(start_error)?;
             let engine_error =
                 |error| RunOutcome::Exited { code: None, cause: None, description: format!("killed: {error}") };
             let code = self.supervise(output, plan.stop_signal, on_started).await.map_err(engine_error)?;
@@ -142,16 +159,18 @@ impl Container {
         block_on(run_to_exit).map_err(|error| not_started(error.to_string()))?
     }
 
-    /// Writes a warning to the task's log for each `VOLUME` of the image, because its content is removed with the run.
-    async fn warn_of_volumes(&self, image: &str) {
-        let image = self.engine.image(image).await.unwrap_or_default();
-        let config = self.engine.image_config(&image).await.unwrap_or_default();
-        for (path, _) in entries(&config["Volumes"]).filter(|(path, _)| Path::new(path) != Path::new(DATA_DIR)) {
-            let _ = writeln!(
-                io::stderr(),
-                "warning: the image declares VOLUME {path}, whose data is discarded when the task restarts; store data in {DATA_DIR}, or use the runtime `compose`"
-            );
+    /// Like [`Container::start`], with each `VOLUME` of the image in the task's data.
+    async fn start_with_volumes(&self, mut config: Value, launch: &LaunchSpec) -> Result<Output, Error> {
+        let image = self.engine.image(config["Image"].as_str().unwrap_or_default()).await?;
+        let data = launch.path_in("LONGSHORE_DATA").ok_or_else(|| Error::other("the task has no data directory"))?;
+        let volumes = Volumes::new(data, &self.engine.image_config(&image).await?, &config);
+        volumes.provide(self, &mut config).await?;
+        let before = volumes.check()?;
+        let output = self.start(config).await?;
+        if volumes.check()? != before {
+            return Err(Error::other("a volume in the task's data was replaced during the start"));
         }
+        Ok(output)
     }
 
     /// Creates and starts the container, and returns its output stream.

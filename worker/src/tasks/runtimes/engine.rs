@@ -10,6 +10,7 @@ mod info;
 mod load;
 mod login;
 mod output;
+mod pin_client;
 mod pull;
 mod pull_error;
 mod retention;
@@ -17,13 +18,13 @@ mod store;
 mod transfer;
 
 pub(crate) use client::{ENGINE_TIMEOUT, Error, elements};
-pub(crate) use display_name::is_other_image_of_same_name;
 pub(crate) use exec::ContainerExec;
 pub(crate) use info::{EngineInfo, NO_SELINUX_LABEL};
-pub(crate) use load::{ensure_present as ensure_image, load as load_image};
+pub(crate) use load::load as load_image;
 pub(crate) use login::RegistryLogin;
 pub(crate) use output::OutputDecoder;
-pub(crate) use pull::{Provided as PinnedImage, Pull, PullPolicy, share_images};
+pub(crate) use pin_client::PinClient;
+pub(crate) use pull::{Pull, PullPolicy, recorded_claims, share_images};
 pub(crate) use retention::forget_version;
 
 use client::Request;

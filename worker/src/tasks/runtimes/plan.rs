@@ -36,6 +36,9 @@ pub(crate) struct RunPlan {
     /// If set, the launcher runs this Compose project instead of an executable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) project: Option<Project>,
+    /// Set for a container or a project, except by releases before 0.10.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) image_pins: Option<super::engine::PinClient>,
     /// The task's resource limits, such as memory and CPU.
     pub(crate) limits: Limits,
     /// The soft limit on open files from before the worker raised its own.

@@ -56,7 +56,7 @@ pub(crate) async fn prepare(
         return project.prepare(&plan, predecessor, &pull_progress).await.map_err(PrepareError::Failed);
     }
     if let Some(container) = &plan.container {
-        container.prepare(&plan.launch, &pull_progress).await.map_err(PrepareError::Failed)?;
+        container.prepare(&plan, &pull_progress).await.map_err(PrepareError::Failed)?;
     }
     Ok(None)
 }

@@ -16,7 +16,7 @@ use crate::tasks::process::inherited_env;
 use crate::tasks::process::launch_spec::{DATA_FROM_VAR, LaunchSpec, RenderedEnv};
 use crate::tasks::process::lifecycle::{DesiredState, stop_timeout_ms};
 use crate::tasks::runtimes::docker::Container;
-use crate::tasks::runtimes::engine::RegistryLogin;
+use crate::tasks::runtimes::engine::{PinClient, RegistryLogin};
 use crate::tasks::runtimes::error::SpawnError;
 use crate::tasks::runtimes::exec::{resolve_in_archive, set_entry};
 use crate::tasks::runtimes::plan::{PauseMode, RunPlan};
@@ -151,6 +151,7 @@ pub(crate) fn draft_plan(
         launch,
         container: None,
         project: None,
+        image_pins: None,
         limits: spec.settings.limits.clone(),
         soft_open_files: *crate::descriptors::ORIGINAL_SOFT_LIMIT,
         pause: PauseMode::Stop,
@@ -182,6 +183,15 @@ pub(crate) fn draft_plan(
     }
     if plan.uses_engine() {
         add_logins(&spec, context, &mut plan.launch)?;
+        let previous = context.data.lineage(&spec).ok().flatten().map(|lineage| lineage.last_run.digest);
+        plan.image_pins = Some(PinClient {
+            socket: context.sockets.socket_dir().worker_socket_path().display().to_string(),
+            task: spec.task.clone(),
+            archive: spec.digest,
+            previous,
+            adopts: rendered.adopt.is_some() && previous.is_none_or(|previous| previous == spec.digest),
+            pulls: spec.settings.pulls.clone(),
+        });
     }
     plan.launch.bind_mounts = bind_mounts_for(&plan.launch, context);
     Ok(plan)

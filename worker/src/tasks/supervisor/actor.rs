@@ -5,6 +5,7 @@ mod claim;
 mod commands;
 mod data_watch;
 mod deployment;
+mod images;
 mod project;
 mod services;
 mod task;

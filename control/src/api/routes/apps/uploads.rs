@@ -9,7 +9,7 @@ use axum::body::Body;
 use futures_util::TryStreamExt as _;
 use longshore_api::Raw;
 use longshore_api::apps::{DeployQuery, Deployed};
-use longshore_api::uploads::{self, Received, SendQuery, SignatureRequest, StoredImage};
+use longshore_api::uploads::{self, BaseImages, Received, SendQuery, SignatureRequest, StoredImage};
 use longshore_http::{ClientConnection, Input, Problem, Reply};
 use longshore_wire::{Code, Digest, Failure};
 use std::io;
@@ -18,6 +18,7 @@ use tokio_util::io::StreamReader;
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .add(uploads::IMAGES, images)
+        .add(uploads::BASE_IMAGES, base_images)
         .add(uploads::SIGNATURE, signature)
         .add(uploads::SHOW, show)
         .add(uploads::SEND, send)
@@ -36,6 +37,25 @@ async fn images(api: Api, Input { path: [app], .. }: Input<1>) -> Result<Vec<Sto
         references: Vec::from_iter(image.references),
     };
     Ok(api.blobs.images(archive).await?.into_iter().map(describe).collect())
+}
+
+async fn base_images(api: Api, Input { path: [app], .. }: Input<1>) -> Result<BaseImages, Problem> {
+    let state = api.read_best_effort().await;
+    let next_pull = state.flows().apps().get(&app).and_then(|app| app.newest()).map_or(0, |it| it.version) + 1;
+    let (mut references, mut pulls) = (Vec::new(), std::collections::BTreeMap::new());
+    if let Some(base) = state.flows().image_pins().base_version(&app) {
+        for (name, flow) in &base.manifest.flows {
+            references.extend(flow.settings.packed_images.values().cloned());
+            pulls.insert(name.clone(), flow.settings.pulls.clone());
+        }
+        // Only the archive names the images of single sites.
+        if base.details.images.values().flat_map(|images| images.keys()).any(|service| service.contains('/')) {
+            references.extend(api.blobs.images(base.digest).await?.into_iter().flat_map(|image| image.references));
+        }
+        let pinned = base.details.pins.iter().filter_map(|(name, pin)| Some((name, pin.digests.first()?)));
+        references.extend(pinned.map(|(name, digest)| format!("{name}@sha256:{digest}")));
+    }
+    Ok(BaseImages { references, pulls, next_pull })
 }
 
 async fn signature(api: Api, input: Input<1, (), SignatureRequest>) -> Result<Reply<Raw>, Problem> {

@@ -5,7 +5,7 @@ use super::{Project, ProjectError, interpolate};
 use crate::app_toml::PackImages;
 use crate::compose::{self, Config, entries, items};
 use crate::pack::checkout::describe_context;
-use crate::pack::docker::Image;
+use crate::pack::docker::{DockerError, Image, PullPolicy};
 use crate::pack::images::Images;
 use crate::pack::{Destination, Session};
 use crate::parts::StoredImage;
@@ -30,6 +30,40 @@ pub(super) struct Wanted {
 }
 
 impl Wanted {
+    /// Decides which image the name stands for. `kept` is its reference in the version before. Returns a warning.
+    fn resolve(
+        &mut self,
+        policy: PullPolicy,
+        kept: Option<&str>,
+        stored: &[StoredImage],
+    ) -> Result<Option<String>, DockerError> {
+        let image = &self.image;
+        // Whoever builds an image by hand means the next version to have it.
+        let is_rebuilt = |kept: &str| {
+            (!kept.contains('@') || image.reference().is_ok_and(|local| local != kept)) && image.is_local_build()
+        };
+        if let Some(kept) = kept.filter(|kept| policy == PullPolicy::Missing && !is_rebuilt(kept)) {
+            self.reference = Some(kept.to_owned());
+            self.stored = image.find_stored(stored, |reference| reference == kept).cloned();
+            if self.stored.is_some() {
+                return Ok(None);
+            }
+            if image.reference().ok().as_deref() != Some(kept)
+                && let Some(exact) = image.at(kept)
+            {
+                self.image = exact;
+            }
+            return self.image.pull(policy);
+        }
+        if let Some((reference, stored)) = image.find_at_registry(policy, stored) {
+            (self.reference, self.stored) = (Some(reference), Some(stored.clone()));
+            return Ok(None);
+        }
+        let warning = image.pull(policy)?;
+        self.reference = Some(image.reference()?);
+        Ok(warning)
+    }
+
     /// Saves the image for its first service, and links the others to it.
     pub(super) fn add_to(
         &self,
@@ -47,6 +81,9 @@ impl Wanted {
         }
         for service in &self.services[1..] {
             images.link(&compose::image_path(flow, service), &path);
+        }
+        if let Some(reference) = self.reference.as_ref().filter(|_| self.services[0].contains('/')) {
+            images.link(&format!("{path}{}{reference}", compose::REFERENCE_INFIX), &path);
         }
         Ok(())
     }
@@ -102,35 +139,44 @@ impl Project<'_> {
         }
         let services = self.services_to_pull(selected)?;
         let of_sites = sites.images.iter().filter(|(key, it)| services[key.rsplit('/').next().unwrap_or(key)] != **it);
-        let (mut wanted, mut pulled) = (Vec::<Wanted>::new(), BTreeSet::new());
+        let mut shared = Vec::<(Image, Vec<String>, PullPolicy)>::new();
         for (name, service) in entries(&services).chain(of_sites) {
             let platform = match service["platform"].as_str() {
                 Some(platform) => Some(platform.to_owned()),
                 None => default_platform(name, session.destination()?)?,
             };
             let image = Image { name: with_tag(service["image"].as_str().unwrap_or_default()), platform };
-            // Services that share an image may differ in their policy, so each policy pulls.
-            let policy = service["pull_policy"].as_str().unwrap_or_default();
-            if !pulled.insert((image.name.clone(), image.platform.clone(), policy))
-                && let Some(same) = wanted.iter_mut().find(|other| other.image == image)
-            {
-                same.services.push(name.clone());
-                continue;
-            }
-            let failed = |error| ProjectError::Image(image.name.clone(), error);
-            let (warning, reference, stored) = match image.find_at_registry(policy, session.stored_images()) {
-                Some((reference, stored)) => (None, Some(reference), Some(stored.clone())),
-                None => (image.pull(policy).map_err(failed)?, Some(image.reference().map_err(failed)?), None),
+            let policy = match service["pull_policy"].as_str().unwrap_or_default() {
+                "never" => PullPolicy::Never,
+                policy if compose::follows_tag(policy) => PullPolicy::Always,
+                _ if session.pull.includes(name.rsplit('/').next().unwrap_or(name)) => PullPolicy::Requested,
+                _ => PullPolicy::Missing,
             };
-            if let Some(same) = wanted.iter_mut().find(|other| other.image == image) {
-                same.services.push(name.clone());
-                (same.reference, same.stored) = (reference, stored);
-            } else {
-                warnings.extend(warning);
-                wanted.push(Wanted { image, services: vec![name.clone()], reference, stored });
+            match shared.iter_mut().find(|(other, ..)| *other == image) {
+                Some((_, services, strongest)) => {
+                    services.push(name.clone());
+                    *strongest = policy.max(*strongest);
+                }
+                None => shared.push((image, vec![name.clone()], policy)),
             }
         }
+        let mut wanted = Vec::new();
+        for (image, services, policy) in shared {
+            let (name, kept) = (image.name.clone(), session.kept_reference(&image)?);
+            let mut one = Wanted { image, services, reference: None, stored: None };
+            let warning = one.resolve(policy, kept, session.stored_images());
+            warnings.extend(warning.map_err(|error| ProjectError::Image(name, error))?);
+            wanted.push(one);
+        }
         Ok(wanted)
+    }
+
+    /// Returns each service that `apply --pull` can name, and whether workers pull its image.
+    pub(super) fn pullable_services(&self, selected: Option<&PackImages>, sites: &Sites) -> BTreeMap<String, bool> {
+        let all = &self.model["services"];
+        let names = entries(all).map(|(name, _)| name).chain(&sites.services);
+        let is_pulled = |name: &String| all[name]["build"].is_null() && !selected.is_some_and(|it| it.contains(name));
+        names.map(|name| (name.clone(), is_pulled(name))).collect()
     }
 
     /// Returns the selected services that nobody builds, with the names that a worker would give their images.

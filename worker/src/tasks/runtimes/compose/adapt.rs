@@ -78,7 +78,7 @@ impl Project {
         checks::check_services(&model, &plan.endpoints)?;
         let rules = model.services.keys().map(|name| (name.clone(), Rules::of(&model, name))).collect();
         let images::Provided { images, pulls, mut warnings } =
-            images::provide(&mut model, self, launch, progress).await?;
+            images::provide(&mut model, self, plan, progress).await?;
         let origin = self.origin(launch, &model).await?;
         if let Some(origin) = &origin {
             self.keep_names(origin, &mut model).await?;

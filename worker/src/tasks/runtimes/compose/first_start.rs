@@ -5,12 +5,12 @@ use super::adapt::Adapted;
 use super::adoption::{Reporter, has_no_data};
 use super::error::ProjectError;
 use super::hand_run::was_adopted;
-use super::{Predecessor, Project, checks, images};
+use super::{Predecessor, Project, checks};
 use crate::tasks::runtimes::plan::RunPlan;
 use longshore_wire::data::DataNote;
 
 impl Project {
-    /// Returns what to say about the data and the images that the project is about to start with. May add a warning.
+    /// Returns what to say about the data that the project is about to start with. May add a warning.
     pub(super) async fn open_data(
         &self,
         plan: &RunPlan,
@@ -25,12 +25,7 @@ impl Project {
         if containers.is_empty() {
             self.check_writers(&new.model, None).await?;
         }
-        let moved = images::describe_moved_tags(&self.engine, (&new.model, &new.images), &containers).await;
-        Ok(match (self.check_data(plan, new).await?, moved) {
-            (note, None) => note,
-            (None, Some(moved)) => Some(DataNote::new(moved)),
-            (Some(note), Some(moved)) => Some(DataNote { text: format!("{}; it {moved}", note.text), ..note }),
-        })
+        self.check_data(plan, new).await
     }
 
     async fn check_data(&self, plan: &RunPlan, new: &mut Adapted) -> Result<Option<DataNote>, ProjectError> {

@@ -1,14 +1,12 @@
 //! Provides a project's images, and makes the model refer to them by their ids, whatever has become of their tags.
 
 use super::Project;
-use super::container::Container;
 use super::error::ProjectError;
 use super::model::{Model, Service, Text};
 use crate::tasks::process::launch_spec::LaunchSpec;
-use crate::tasks::runtimes::engine::{
-    Engine, PinnedImage, Pull, PullPolicy, RegistryLogin, is_other_image_of_same_name, load_image,
-};
-use longshore_archive::compose::{entries, image_path};
+use crate::tasks::runtimes::engine::{Pull, PullPolicy, RegistryLogin, load_image};
+use crate::tasks::runtimes::plan::RunPlan;
+use longshore_archive::compose::{entries, follows_tag, image_path};
 use longshore_archive::registry::{self, DOCKER_HUB};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,32 +40,24 @@ impl Project {
 pub(super) async fn provide(
     model: &mut Model,
     project: &Project,
-    launch: &LaunchSpec,
+    plan: &RunPlan,
     progress: &AtomicU64,
 ) -> Result<Provided, ProjectError> {
+    let launch = &plan.launch;
     let (engine, archive) = (&project.engine, &launch.archive_dir());
     let has_file = |service: &str| project.image_file(launch, service).is_some();
     let carriers = carriers(model, has_file);
     let only_login = RegistryLogin::find(&launch.variables.0, None)
         .map(|login| assign_login(login, model, &carriers))
         .transpose()?;
-    let variable = |key: &str| launch.env.iter().find(|(name, _)| name == key)?.1.to_str();
-    let number = variable("LONGSHORE_VERSION").and_then(|number| number.parse().ok());
-    let version = variable("LONGSHORE_APP").map(str::to_owned).zip(number);
+    let pins = plan.image_pins.as_ref();
+    let requests = requests(model, &pins.map(|pins| pins.pulls.clone()).unwrap_or_default());
     let (mut images, mut pulls, mut warnings) = (Images::new(), Pulls::new(), BTreeSet::new());
     // An inactive service must not need the registry.
     for (name, service) in model.services.iter_mut().filter(|(name, it)| !it.is_inactive || has_file(name)) {
-        let policy = match service.pull_policy.as_str() {
-            "never" => PullPolicy::Never,
-            "missing" | "if_not_present" => PullPolicy::Missing,
-            "always" => PullPolicy::Always,
-            _ => PullPolicy::Refresh,
-        };
         let platform = service.platform.clone();
         let readable = if service.image.0.is_empty() { format!("{name}:built") } else { service.image.0.clone() };
-        let follows_tag = matches!(policy, PullPolicy::Refresh | PullPolicy::Always) && !readable.contains('@');
-        service.moving_tag =
-            (follows_tag && !carriers.contains_key(&image_key(name, &service.image))).then(|| readable.clone());
+        let is_local = service.pull_policy == "never";
         let mut provided = Vec::new();
         for wanted in references(service) {
             let is_own = provided.is_empty();
@@ -84,9 +74,11 @@ pub(super) async fn provide(
                     let login = own.as_ref().or(only_login.as_ref().filter(|it| it.0 == host).map(|it| &it.1));
                     let platform = platform.as_deref();
                     pulls.insert(wanted.0.clone(), login.cloned());
-                    let (name, version) = (&wanted.0, version.as_ref());
-                    let pinned = Pull { engine, archive, name, policy, platform, login, version, progress }.pin().await;
-                    warnings.extend(pinned.as_ref().ok().and_then(|pinned| describe_doubt(pinned, name)));
+                    let (name, (pull, policy)) = (&wanted.0, requests[&registry::with_tag(&wanted.0)]);
+                    let policy = if is_local { PullPolicy::Never } else { policy };
+                    let pinned =
+                        Pull { engine, archive, name, policy, platform, login, pins, pull, progress }.pin().await;
+                    warnings.extend(pinned.as_ref().ok().and_then(|pinned| pinned.describe_difference(name)));
                     pinned.map(|it| it.image)
                 }
             };
@@ -108,13 +100,21 @@ pub(super) async fn provide(
     Ok(Provided { images, pulls, warnings: Vec::from_iter(warnings) })
 }
 
-/// Says why an image may not be the one that its version has elsewhere.
-fn describe_doubt(pinned: &PinnedImage, name: &str) -> Option<String> {
-    if pinned.is_fallback {
-        let host = registry::host_of(name);
-        return Some(format!("it runs an earlier '{name}' until its next version, because {host} was unreachable"));
+/// Returns the number of the latest `apply --pull`, and the policy, of each tag. As in Compose, the services that use a
+/// tag share its image, so a pull for one is a pull for all.
+fn requests(model: &mut Model, pulls: &longshore_wire::image::Pulls) -> BTreeMap<String, (u32, PullPolicy)> {
+    let mut requests = BTreeMap::new();
+    for (name, service) in &mut model.services {
+        let is_always = follows_tag(&service.pull_policy);
+        for image in references(service) {
+            let (pull, policy) = requests.entry(registry::with_tag(&image.0)).or_insert((0, PullPolicy::Missing));
+            *pull = pulls.get(name).copied().unwrap_or(0).max(*pull);
+            if is_always {
+                *policy = PullPolicy::Always;
+            }
+        }
     }
-    pinned.is_guess.then(|| format!("it runs today's '{name}', because this worker has not run this version before"))
+    requests
 }
 
 /// Whether two images are the same. Their ids do not tell: in the containerd image store, a pulled image has another id than
@@ -127,25 +127,6 @@ pub(super) fn has_same_content(one: &Value, other: &Value) -> bool {
         BTreeMap::from_iter(set.map(|(key, value)| (key.clone(), value.clone())))
     };
     one["RootFS"]["Layers"].is_array() && one["RootFS"] == other["RootFS"] && settings(one) == settings(other)
-}
-
-/// Names the services whose containers are about to be replaced because a tag has moved.
-pub(super) async fn describe_moved_tags(
-    engine: &Engine,
-    (model, images): (&Model, &Images),
-    containers: &[Container],
-) -> Option<String> {
-    let mut moved = BTreeSet::new();
-    for container in containers.iter().filter(|container| container.is_replica()) {
-        let (name, old) = (container.service(), &container.config.image);
-        let Some(Service { image, moving_tag: Some(tag), .. }) = model.services.get(name) else { continue };
-        let is_same = |old: Value| has_same_content(&old, &images[name]);
-        if is_other_image_of_same_name(old, &image.0) && !engine.image(old).await.is_ok_and(is_same) {
-            moved.insert(format!("{name} ({tag})"));
-        }
-    }
-    let moved = Vec::from_iter(moved).join(", ");
-    (!moved.is_empty()).then(|| format!("has restarted {moved} for a moved tag; `pull_policy: missing` prevents that"))
 }
 
 /// Returns the name of a service's own image, and then those of its hooks and mounts.

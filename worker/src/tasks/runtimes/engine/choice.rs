@@ -12,18 +12,13 @@ use std::{fs, io};
 const CHOICE_EXTENSION: &str = "id";
 const NO_SPACE_EXTENSION: &str = "full";
 
-/// The image that a name stands for in one version of a project.
+/// The image that a name stands for in one version.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Choice {
     pub(super) id: String,
-    /// Whether it is an earlier image, because the registry was unreachable.
-    pub(super) is_fallback: bool,
-    /// See [`Provided::is_guess`](super::pull::Provided::is_guess).
-    #[serde(default)]
-    pub(super) is_guess: bool,
-    /// The app, and the number of the version.
-    #[serde(default)]
-    pub(super) version: Option<(String, u32)>,
+    /// See [`Provided::differs`](super::pull::Provided::differs).
+    #[serde(rename = "is_fallback")]
+    pub(super) differs: bool,
 }
 
 impl Choice {
@@ -41,9 +36,7 @@ impl Choice {
         let key_of = |path: &Path| split(path).map(|(_, key)| key.to_owned());
         let others = list(archives, CHOICE_EXTENSION).filter(|other| key_of(other) == key_of(path));
         let latest = others.max_by_key(|other| other.metadata().and_then(|file| file.modified()).ok())?;
-        // An app that was removed and deployed again counts its versions from 1.
-        let has_archive = split(&latest).is_some_and(|(digest, _)| archives.join(digest).exists());
-        Self::read(&latest).map(|choice| Self { version: choice.version.filter(|_| has_archive), ..choice })
+        Self::read(&latest)
     }
 }
 

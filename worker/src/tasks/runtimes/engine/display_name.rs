@@ -39,11 +39,6 @@ impl Engine {
     }
 }
 
-/// Whether two display names differ only in the image's id.
-pub(crate) fn is_other_image_of_same_name(one: &str, other: &str) -> bool {
-    one != other && one.rsplit_once('-').map(|(name, _)| name) == other.rsplit_once('-').map(|(name, _)| name)
-}
-
 /// Returns the repository and the tag.
 fn display_name(name: &str, id: &str) -> (String, String) {
     let last = name.split('@').next().and_then(|name| name.rsplit('/').next()).unwrap_or_default();

@@ -1,9 +1,8 @@
 //! Provides an image from a file in an archive.
 
 use super::image::{archive_tag, loading_tag, tags};
-use super::pull::{Pull, PullPolicy};
 use super::transfer::Transfer;
-use super::{Engine, Error, RegistryLogin, elements};
+use super::{Engine, Error, elements};
 use longshore_archive::image::{ImageError, OWN_ARCHITECTURE, SavedImage};
 use longshore_spawn::spawn_blocking;
 use serde_json::{Value, json};
@@ -26,35 +25,6 @@ const INHERITED_KEYS: [&str; 10] =
     ["User", "Env", "Cmd", "Entrypoint", "WorkingDir", "ExposedPorts", "Volumes", "StopSignal", "Healthcheck", "Shell"];
 /// Compose gives these labels to what it builds, and sets them again on each container.
 const COMPOSE_LABEL_PREFIX: &str = "com.docker.compose.";
-
-/// Pulls or loads the image unless the engine already has it. Returns the image's name in the engine.
-/// `progress` counts the engine's progress messages.
-pub(crate) async fn ensure_present(
-    engine: &Engine,
-    archive: &Path,
-    image: &str,
-    login: Option<&RegistryLogin>,
-    progress: &AtomicU64,
-) -> Result<String, Error> {
-    match image.strip_prefix("./") {
-        _ if image.contains("..") => Err(Error::other("the image name must not contain '..'")),
-        Some(file) => load(engine, archive, file.trim_start_matches('/'), progress).await,
-        None => {
-            Pull {
-                engine,
-                archive,
-                name: image,
-                policy: PullPolicy::Missing,
-                platform: None,
-                login,
-                version: None,
-                progress,
-            }
-            .provide()
-            .await
-        }
-    }
-}
 
 /// Loads an image file of an archive, unless the engine has that image under any name. Returns the archive's name for it.
 pub(crate) async fn load(engine: &Engine, archive: &Path, file: &str, progress: &AtomicU64) -> Result<String, Error> {

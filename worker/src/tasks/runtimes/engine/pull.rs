@@ -1,20 +1,25 @@
 //! Pulls images for the versions of apps, and removes those that it has pulled once no version needs them.
 //!
 //! A [`Record`] in the worker's `images` directory says what a version has pulled, and whether that image is the worker's
-//! own. An image that the machine had before never is. For a project, a [`Choice`] beside it holds the id that a name stands for in one version.
+//! own. An image that the machine had before never is. A [`Choice`] beside it holds the id that a name stands for in one version.
+
+mod resolve;
+
+pub(crate) use resolve::recorded_claims;
 
 use super::choice::{self, Choice, record_path, records_dir};
 use super::image::{ARCHIVE_IMAGE_PREFIX, archive_tag, tags};
 use super::pull_error::{failure_of, keep_cause};
 use super::retention::{is_remembered, mark_used};
 use super::transfer::Transfer;
-use super::{Engine, Error, RegistryLogin, display_name, elements};
+use super::{Engine, Error, PinClient, RegistryLogin, display_name, elements};
 use crate::data_dir::{create_private_dir, replace_file};
 use hyper::Method;
 use longshore_archive::image::architecture_of;
 use longshore_archive::registry::PullFailure;
-use longshore_archive::registry::{is_same_repository, repository_of, with_tag};
+use longshore_archive::registry::{is_same_repository, with_tag};
 use longshore_wire::Digest;
+use longshore_wire::image::split_reference;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -34,10 +39,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PullPolicy {
     Never,
-    /// If the engine lacks the image.
+    /// If no version has pinned it, and the engine lacks the image.
     Missing,
-    /// Also if the worker itself has pulled it before, unless the registry is then unreachable.
-    Refresh,
+    /// Once for each version.
     Always,
 }
 
@@ -46,7 +50,7 @@ pub(crate) enum PullPolicy {
 struct Record {
     archive: String,
     name: String,
-    /// The tag by which a Compose project refers to it.
+    /// The tag by which the version refers to it.
     pin: String,
     /// `None` if the machine had the image before, and once the image has been removed.
     id: Option<String>,
@@ -55,9 +59,23 @@ struct Record {
     keeps_name: bool,
     /// `REPOSITORY@DIGEST`, by which the same image can be pulled again.
     reference: Option<String>,
+    /// Set if it is the image that the cluster has pinned, to [`ImagePin::pull`](longshore_wire::image::ImagePin::pull).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pull: Option<u32>,
+    /// Whether it only makes the image the worker's own. The version may get another one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_download: bool,
 }
 
 impl Record {
+    const fn is_from_registry(&self) -> bool {
+        self.id.is_some() || self.pull.is_some()
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        Some(split_reference(self.reference.as_ref()?)?.1)
+    }
+
     fn read_all(archives: &Path) -> Vec<Self> {
         let files = fs::read_dir(records_dir(archives)).into_iter().flatten().flatten();
         files.filter_map(|file| serde_json::from_slice(&fs::read(file.path()).ok()?).ok()).collect()
@@ -78,8 +96,9 @@ pub(crate) struct Pull<'a> {
     pub(crate) policy: PullPolicy,
     pub(crate) platform: Option<&'a str>,
     pub(crate) login: Option<&'a RegistryLogin>,
-    /// The app, and the number of the version that the archive is.
-    pub(crate) version: Option<&'a (String, u32)>,
+    pub(crate) pins: Option<&'a PinClient>,
+    /// The number of the latest `apply --pull` of a service that uses the name, or 0.
+    pub(crate) pull: u32,
     /// Counts the engine's progress messages.
     pub(crate) progress: &'a AtomicU64,
 }
@@ -87,15 +106,19 @@ pub(crate) struct Pull<'a> {
 /// An image, as the engine describes it.
 pub(crate) struct Provided {
     pub(crate) image: Value,
-    /// Whether it is an earlier one, because the registry was unreachable.
-    pub(crate) is_fallback: bool,
-    /// Whether it is what the tag stands for today, in a rollback to a version that this worker has never run.
-    pub(crate) is_guess: bool,
+    /// Whether the site keeps it, although its version has another one elsewhere.
+    pub(crate) differs: bool,
+}
+
+impl Provided {
+    pub(crate) fn describe_difference(&self, name: &str) -> Option<String> {
+        self.differs.then(|| format!("it keeps another '{name}' than other sites have, until `longshore apply --pull`"))
+    }
 }
 
 impl Engine {
-    /// Asks an image's registry whether this machine could pull it, and says why not. Downloads no layer.
-    pub(crate) async fn find_pull_obstacle(&self, name: &str, login: Option<&RegistryLogin>) -> Option<&'static str> {
+    /// Asks an image's registry whether this machine could pull it. Downloads no layer.
+    async fn look_up(&self, name: &str, login: Option<&RegistryLogin>) -> Result<Value, Error> {
         let ask = async |login: Option<&RegistryLogin>| {
             let request = self.get(&format!("/distribution/{}/json", with_tag(name))).timeout(LOOKUP_TIMEOUT);
             login
@@ -104,10 +127,16 @@ impl Engine {
                 .call()
                 .await
         };
-        let mut error = ask(login.filter(|login| !login.may_be_for_other)).await.err()?;
-        if failure_of(&error) == PullFailure::Unauthorized && login.is_some_and(|login| login.may_be_for_other) {
-            error = ask(login).await.err()?;
+        let may_be_for_other = login.is_some_and(|login| login.may_be_for_other);
+        match ask(login.filter(|login| !login.may_be_for_other)).await {
+            Err(error) if may_be_for_other && failure_of(&error) == PullFailure::Unauthorized => ask(login).await,
+            result => result,
         }
+    }
+
+    /// Says why this machine could not pull an image, if that is so.
+    pub(crate) async fn find_pull_obstacle(&self, name: &str, login: Option<&RegistryLogin>) -> Option<&'static str> {
+        let error = self.look_up(name, login).await.err()?;
         // Podman does not have that route.
         let version = self.get("/version").call().await.ok()?;
         if elements(&version["Components"]).iter().any(|it| it["Name"] == "Podman Engine") {
@@ -129,58 +158,25 @@ impl Pull<'_> {
         let pin = self.pin_name();
         let path = choice::choice_path(self.archives(), &pin);
         let earlier = Choice::read(&path);
-        let Provided { image, is_fallback, is_guess } =
-            match (self.find(&pin).await?, self.find_choice(earlier.as_ref()).await?) {
-                (Some(image), _) | (_, Some(image)) => {
-                    let (is_fallback, is_guess) =
-                        earlier.as_ref().map(|it| (it.is_fallback, it.is_guess)).unwrap_or_default();
-                    Provided { image, is_fallback, is_guess }
-                }
-                _ => self.resolve(&pin, &path).await?,
-            };
+        let Provided { image, differs } = match (self.find(&pin).await?, self.find_choice(earlier.as_ref()).await?) {
+            (Some(image), _) | (_, Some(image)) => {
+                Provided { image, differs: earlier.as_ref().is_some_and(|it| it.differs) }
+            }
+            _ => Box::pin(self.resolve()).await?,
+        };
         let id = image["Id"].as_str().unwrap_or_default();
-        let choice = Choice { id: id.to_owned(), is_fallback, is_guess, version: self.version.cloned() };
+        let choice = Choice { id: id.to_owned(), differs };
         if earlier.as_ref() != Some(&choice) {
             // A full disk must not keep a task from starting.
             let _ = choice.write(&path);
         }
-        mark_used(self.archives(), &self.archive.file_name().unwrap_or_default().to_string_lossy());
+        mark_used(self.archives(), &self.archive_name());
         // The pin keeps an image whose tag has moved. But removing it would delete one that has no other name.
         let has_name = !tags(&image).is_empty() || !elements(&image["RepoDigests"]).is_empty();
         if has_name && !tags(&image).contains(&pin) {
             self.engine.tag(id, &pin).await?;
         }
-        Ok(Provided { image, is_fallback, is_guess })
-    }
-
-    /// Gets the image for an archive whose earlier choice, if it has made one, is gone.
-    async fn resolve(&self, pin: &str, choice: &Path) -> Result<Provided, Error> {
-        let name = self.full_name()?;
-        let records = Record::read_all(self.archives());
-        let own = records.iter().filter(|record| self.archive.ends_with(&record.archive) && record.name == name);
-        // A record with another pin is from `share_images`.
-        if let Some(reference) = own.max_by_key(|record| record.pin == pin).and_then(|it| it.reference.as_ref()) {
-            let explain = |error| Error::other(&format!("this version has run {reference}: {error}"));
-            return self.provide_as(reference, PullPolicy::Missing).await.map_err(explain);
-        }
-        let latest = Choice::latest_like(self.archives(), choice);
-        let is_rollback = (latest.as_ref().and_then(|it| it.version.as_ref()).zip(self.version))
-            .is_some_and(|(latest, own)| latest.0 == own.0 && latest.1 > own.1);
-        let is_guess =
-            is_rollback && !name.contains('@') && matches!(self.policy, PullPolicy::Refresh | PullPolicy::Always);
-        let error = match self.provide_as(&name, self.policy).await {
-            Err(error) if self.policy != PullPolicy::Always => error,
-            result => return result.map(|provided| Provided { is_guess, ..provided }),
-        };
-        // A prune leaves an image in use one name, which may be another version's pin.
-        let Some(image) = self.find_choice(latest.as_ref()).await? else {
-            return Err(error);
-        };
-        let is_fallback = self.policy == PullPolicy::Refresh && !name.contains('@') && is_recorded(&records, &image);
-        if is_fallback && failure_of(&error) != PullFailure::Unreachable {
-            return Err(error);
-        }
-        Ok(Provided { image, is_fallback, is_guess: false })
+        Ok(Provided { image, differs })
     }
 
     async fn find_choice(&self, choice: Option<&Choice>) -> Result<Option<Value>, Error> {
@@ -190,56 +186,50 @@ impl Pull<'_> {
         }
     }
 
-    /// Makes sure that the engine has the image, and returns its name there.
-    pub(crate) async fn provide(&self) -> Result<String, Error> {
-        let name = self.full_name()?;
-        self.provide_as(&name, self.policy).await.map(|_| name)
-    }
-
-    async fn provide_as(&self, name: &str, policy: PullPolicy) -> Result<Provided, Error> {
+    /// Makes sure that the engine has an image of this name, and records it if the worker has pulled it.
+    async fn fetch(&self, name: &str, policy: PullPolicy) -> Result<Value, Error> {
         let records = Record::read_all(self.archives());
-        // The containerd image store may describe an image as empty.
-        let has_platform = |image: &Value| {
-            self.platform
-                .and_then(architecture_of)
-                .is_none_or(|it| image["Architecture"] == it || image["Architecture"] == "")
-        };
-        let existing = self.find(name).await?.filter(has_platform);
+        let existing = self.find(name).await?.filter(|image| self.has_platform(image));
         let is_foreign = existing.as_ref().is_some_and(|image| !is_recorded(&records, image));
-        let keeps_name = is_foreign || records.iter().any(|record| record.keeps_name && record.name == name);
-        let mut is_fallback = false;
         let (image, is_new) = match (existing, policy) {
             (Some(image), _) if is_from_archive(&image) => {
                 return Err(Error::other("the image was loaded from a different app archive and cannot be used"));
             }
             (None, PullPolicy::Never) => return Err(Error::other("this machine lacks it, and `pull_policy` is never")),
             (None, _) | (_, PullPolicy::Always) => self.download(name).await?,
-            (Some(image), PullPolicy::Refresh) if !is_foreign && !name.contains('@') => match self.download(name).await
-            {
-                Err(error) if failure_of(&error) == PullFailure::Unreachable => {
-                    is_fallback = true;
-                    (image, false)
-                }
-                downloaded => downloaded?,
-            },
-            (Some(image), _) => (image, false),
+            (Some(image), _) => return Ok(image),
         };
-        let is_own = is_new || is_recorded(&records, &image);
-        if is_own || policy != PullPolicy::Never {
-            let record = Record {
-                archive: self.archive.file_name().unwrap_or_default().display().to_string(),
-                name: self.full_name()?,
-                pin: self.pin_name(),
-                id: if is_own { image["Id"].as_str().map(str::to_owned) } else { None },
-                keeps_name,
-                reference: reference_of(&image, name),
-            };
-            if !records.contains(&record) {
-                // A full disk must not keep a task from starting. The image then stays on the machine.
-                let _ = record.write(self.archives());
-            }
+        if is_new || is_recorded(&records, &image) {
+            let mut record = self.new_record(&records);
+            record.id = image["Id"].as_str().map(str::to_owned);
+            record.pin = archive_tag(self.archive, &format!("{} {}", self.name, image["Id"]));
+            record.keeps_name |= is_foreign;
+            record.reference = self.digests_of(&image).first().map(|digest| self.reference(*digest));
+            // A full disk must not keep a task from starting. The image then stays on the machine.
+            let _ = Record { is_download: true, ..record }.write(self.archives());
         }
-        Ok(Provided { image, is_fallback, is_guess: false })
+        Ok(image)
+    }
+
+    fn new_record(&self, records: &[Record]) -> Record {
+        let name = with_tag(self.name);
+        Record {
+            archive: self.archive_name(),
+            pin: self.pin_name(),
+            id: None,
+            keeps_name: records.iter().any(|record| record.keeps_name && record.name == name),
+            name,
+            reference: None,
+            pull: None,
+            is_download: false,
+        }
+    }
+
+    /// The containerd image store may describe an image as empty.
+    fn has_platform(&self, image: &Value) -> bool {
+        self.platform
+            .and_then(architecture_of)
+            .is_none_or(|it| image["Architecture"] == it || image["Architecture"] == "")
     }
 
     /// Pulls an image. Also returns whether the engine lacked it before, or had it only under names that a worker gives.
@@ -305,6 +295,10 @@ impl Pull<'_> {
         archive_tag(self.archive, &format!("{} {}", self.name, self.platform.unwrap_or_default()))
     }
 
+    fn archive_name(&self) -> String {
+        self.archive.file_name().unwrap_or_default().display().to_string()
+    }
+
     fn archives(&self) -> &Path {
         self.archive.parent().unwrap_or(self.archive)
     }
@@ -323,19 +317,12 @@ fn is_from_archive(image: &Value) -> bool {
         && names.all(|name| name.starts_with(ARCHIVE_IMAGE_PREFIX) || name.starts_with(display_name::PREFIX))
 }
 
-/// Returns the `REPOSITORY@DIGEST` of an image in the repository of `name`.
-fn reference_of(image: &Value, name: &str) -> Option<String> {
-    let mut references = elements(&image["RepoDigests"]).iter().filter_map(Value::as_str);
-    let (_, digest) = references.find(|reference| is_same_repository(reference, name))?.split_once('@')?;
-    Some(format!("{}@{digest}", repository_of(name)))
-}
-
 /// Gives the archive `to` the images of `from`, for a version that takes over without being prepared. Blocks.
 pub(crate) fn share_images(archives: &Path, from: Digest, to: Digest) -> std::io::Result<()> {
     let (from, archive) = (from.to_string(), to.to_string());
     choice::share(archives, &from, &archive)?;
     mark_used(archives, &archive);
-    let mut records = Record::read_all(archives).into_iter().filter(|record| record.archive == from);
+    let mut records = Record::read_all(archives).into_iter().filter(|it| it.archive == from && !it.is_download);
     records.try_for_each(|record| {
         let pin = archive_tag(&archives.join(&archive), &format!("{:?} {}", record.reference, record.name));
         Record { archive: archive.clone(), pin, ..record }.write(archives)

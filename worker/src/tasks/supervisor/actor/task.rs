@@ -3,6 +3,7 @@
 use super::claim::PendingClaim;
 use super::data_watch::DataWatch;
 use super::deployment::DeploymentDriver;
+use super::images::TaskImages;
 use super::project::ProjectDriver;
 use crate::descriptors;
 use crate::services::TaskServices;
@@ -21,7 +22,7 @@ use crate::tasks::supervisor::health::HealthMonitor;
 use crate::tasks::supervisor::record;
 use longshore_spawn::JoinSet;
 use longshore_wire::delivery::{Backlog, Blockage};
-use longshore_wire::task::{TaskSpec, TaskState};
+use longshore_wire::task::TaskState;
 use longshore_wire::{Digest, TaskId};
 use std::collections::BTreeMap;
 use std::io;
@@ -44,8 +45,7 @@ pub(super) struct Task {
     saved_content: Vec<u8>,
     /// What was last recorded with the data directory.
     recorded_use: Option<DataUse>,
-    /// The active specification when [`Task::keep_images`] last ran.
-    previous_spec: TaskSpec,
+    images: TaskImages,
     pub(super) data: DataWatch,
     /// Until when `data save --pause` holds the task still. The state machine does not learn of that, because a
     /// rollout counts a paused task as passed.
@@ -81,7 +81,7 @@ impl Task {
         let rendered_secrets = machine.run().map_or(machine.spec(), Run::spec).secrets.clone();
         let services = TaskServices::new(&context.services, id.clone(), context.data_dir.task_dir(&id));
         Self {
-            previous_spec: machine.spec().clone(),
+            images: TaskImages::new(&machine),
             machine,
             context: Arc::clone(context),
             saved_content: Vec::new(),
@@ -278,7 +278,7 @@ impl Task {
             self.prune_secrets().await;
             self.remove_outdated_files().await;
         }
-        self.keep_images().await;
+        self.images.update(&self.machine, &self.context).await;
         if let Err(error) = self.record_data_use().await {
             tracing::warn!(task = %self.id(), %error, "cannot update the record of the task's data");
         }
@@ -343,23 +343,6 @@ impl Task {
         self.rendered_secrets.clone_from(&spec.secrets);
         if let Err(error) = blocking(move || render::remove(&dir)).await {
             tracing::warn!(task = %self.id(), %error, "cannot remove the task's old rendered files");
-        }
-    }
-
-    /// Passes the pulled images on to a version that has become active without a restart.
-    async fn keep_images(&mut self) {
-        let spec = self.machine.spec();
-        if self.previous_spec == *spec {
-            return;
-        }
-        let previous = std::mem::replace(&mut self.previous_spec, spec.clone());
-        let (archives, from, to) = (self.context.data_dir.archives_dir(), previous.digest, spec.digest);
-        if from != to
-            && previous.is_same_workload(spec)
-            && let Err(error) =
-                blocking(move || crate::tasks::runtimes::engine::share_images(&archives, from, to)).await
-        {
-            tracing::warn!(task = %self.id(), %error, "cannot record the images of the task's new version");
         }
     }
 
