@@ -26,6 +26,7 @@ mod convergence;
 mod coverage;
 mod engine;
 mod exclusions;
+mod images;
 mod interruptions;
 mod invariants;
 mod lost_sites;

@@ -53,6 +53,7 @@ invariants! {
     DownSiteIsAnnounced: 10,
     ServingSiteIsResolved: 10,
     FailedJobIsNotResolved: 60,
+    VersionIsOneSetOfImages: 2,
     WorkerAndClusterAgree: 2,
     EveryOperationEnds: 1,
     RunningVersionIsReported: 2,

@@ -7,6 +7,8 @@ pub(super) enum Exclusion {
     OlderCluster,
     /// A worker of an earlier release reports less, and cannot prepare or roll back as much.
     OlderWorker,
+    /// A snapshot lacks the pin of an image, and a site has resolved the tag before those that run it have returned.
+    LostImagePin,
     /// A first download that makes progress may take hours on a thin line, and is not announced.
     FirstDownload,
     /// Each change begins a planned gap, so the time until an announcement starts again.

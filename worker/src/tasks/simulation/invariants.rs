@@ -50,6 +50,7 @@ pub(super) struct Memory {
     pub(super) unrelated_crash: Option<(TaskId, u64)>,
     pub(super) services: [Service; MAX_SITES],
     pub(super) adoptions: super::adoptions::Adoptions,
+    pub(super) images: super::images::Images,
     pub(super) interruptions: Interruptions,
     pub(super) pins: super::pins::Pins,
     pub(super) expected_starts: Vec<Expectation>,
@@ -81,6 +82,7 @@ pub(super) fn check(world: &mut World) {
     alerts::check(world);
     super::conditions::check(world);
     super::adoptions::check(world);
+    super::images::check(world);
 }
 
 /// A revoked or removed value never leaves the cluster again.
