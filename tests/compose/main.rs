@@ -15,6 +15,7 @@ mod on_site;
 mod oracle;
 mod postgres;
 mod projects;
+mod restarts;
 mod sites;
 mod versions;
 

@@ -215,6 +215,7 @@ impl Observation<'_> {
         let message = || Some(fault?.message.as_ref()?.to_string());
         let is_persistent = self.verdict.is_persistent();
         let is_trying = self.reported().is_some_and(|it| matches!(it.waiting, None | Some(Waiting::Backoff)));
+        let has_exited_unexpectedly = self.reported().is_some_and(|it| it.has_exited_unexpectedly);
         Some(match (self.state, fault.map(|fault| fault.cause)) {
             (TaskState::Pending | TaskState::Failed, _) if self.is_hand_run() => return None,
             (TaskState::Failed, _) => Outage::critical(Is::Failed),
@@ -223,8 +224,9 @@ impl Observation<'_> {
             (TaskState::Unknown, _) => Outage::new(Is::OutOfContact, false),
             (TaskState::Stopped, _) => Outage::new(Is::Stopped, expected.is_exclusive),
             (TaskState::Complete, Some(_)) => Outage::critical(Is::Exited),
-            (TaskState::Complete, None) if expected.keeps_running => {
-                let detail = "it used to keep running; if it is a job, declare restart.policy = \"never\"";
+            (TaskState::Complete, None) if expected.keeps_running || has_exited_unexpectedly => {
+                let detail =
+                    "it used to keep running; declare restart.policy = \"always\" for a server, or \"never\" for a job";
                 Outage { detail: Some(detail.to_owned()), ..Outage::critical(Is::Exited) }
             }
             (TaskState::Complete | TaskState::Paused, _) => return None,

@@ -162,6 +162,10 @@ pub struct DeploymentStatus {
     /// The latest failure of such a service in this attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_failure: Option<ServiceFailure>,
+    /// Whether the task has completed after it had kept running, although its flow does not declare itself a job.
+    /// Workers before 0.10.0 send none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_exited_unexpectedly: bool,
     /// Whether the worker lacks a time zone. It learns of a window only with a change, which is too late to warn.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lacks_time_zone: bool,

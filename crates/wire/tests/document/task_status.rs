@@ -34,6 +34,7 @@ fn deployment_status_fields_are_documented() {
             exit_code: None,
             restarts: 1,
         }),
+        has_exited_unexpectedly: true,
         lacks_time_zone: true,
         waiting: Some(longshore_wire::deployment::Waiting::Lease),
         data: Some(Default::default()),

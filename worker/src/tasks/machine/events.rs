@@ -50,6 +50,9 @@ impl TaskMachine {
         {
             self.start_anew(&previous, now);
         }
+        if self.specs.kind() != Kind::Scheduled {
+            self.process.history.evidence.final_exits.clone_from(&report.final_exits);
+        }
         let trial = self.specs.pending_trial(&self.inputs);
         self.project.judge(Received { report, has_started, now }, &self.specs, &mut self.process, trial);
     }
@@ -100,6 +103,9 @@ impl TaskMachine {
             if self.adoption.progress == Some(Progress::Copying) {
                 return;
             }
+        } else if ended.exit_code() == Some(0) {
+            // The policy `always` repeats the whole project.
+            history.evidence.final_exits.clear();
         }
         if !history.judge(ended, Lifetime::of(&active.settings, active.long_running)) {
             if history.result == Some(TaskState::Complete) {

@@ -55,6 +55,12 @@ pub(super) struct RunHistory {
 pub(super) struct Evidence {
     /// Whether a run has been ready for long enough.
     pub(super) has_been_healthy: bool,
+    /// Whether a run of this or an earlier attempt has behaved like a server. See [`EndedRun::has_lasted`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) has_kept_running: bool,
+    /// The exit code of each service of a project that has ended, and must not run again in this attempt.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) final_exits: BTreeMap<String, i32>,
     /// The latest failure, with its message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) failure: Option<(Cause, String)>,
@@ -95,6 +101,11 @@ impl EndedRun {
                 cause.is_some() || (code.is_none() && !self.run.is_confirmed)
             }
         }
+    }
+
+    /// Whether it has run for a minute, or until a power cut, after which its age is unknown.
+    pub(super) const fn has_lasted(&self) -> bool {
+        self.run.age(self.ended_at) >= STABLE_RUN_MS || (self.exit_code().is_none() && !self.run.is_confirmed)
     }
 
     /// Whether an interrupted run has ended with its machine or its worker.

@@ -11,6 +11,7 @@ use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::{TaskSpec, TaskState};
 use longshore_wire::verdict::{CRASH_LOOP_FAILURES, Cause, Course, Verdict};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Process {
@@ -108,7 +109,9 @@ impl Process {
 
     /// Begins a new history at the active revision. No process may be running.
     pub(super) fn reset_history(&mut self, active: &TaskSpec) {
+        let has_kept_running = self.history.evidence.has_kept_running;
         self.history = RunHistory::default();
+        self.history.evidence.has_kept_running = has_kept_running;
         self.started_revision = active.revision;
         self.timer.min_ready_ms = self.timer.next_min_ready_ms;
     }
@@ -116,19 +119,25 @@ impl Process {
     /// Removes the current run, and completes the restart that has waited for its end.
     pub(super) fn end_run(&mut self, outcome: RunOutcome, active: &TaskSpec, now: u64) -> Option<EndedRun> {
         let is_replaced = self.lasting_run().is_none();
-        let run = self.run.take()?;
+        let ended = EndedRun { run: self.run.take()?, outcome, is_replaced, ended_at: now };
+        self.history.evidence.has_kept_running |= self.history.evidence.has_been_healthy && ended.has_lasted();
         if is_replaced {
             self.reset_history(active);
         }
         self.restart = None;
         self.timer.readiness = None;
-        Some(EndedRun { run, outcome, is_replaced, ended_at: now })
+        Some(ended)
     }
 
     /// Whether there is no lease that is fresh enough for a start. If half of the lease has elapsed, the process might
     /// have to stop as soon as it is ready.
     pub(super) fn lacks_lease(&self, now: u64) -> bool {
         self.lease.is_none_or(|Lease { requested_at, length }| requested_at + length.term_ms() / 2 <= now)
+    }
+
+    /// Returns the exit code of each service that the next run of a project must not start.
+    pub(crate) const fn final_exits(&self) -> &BTreeMap<String, i32> {
+        &self.history.evidence.final_exits
     }
 
     /// Returns the length of the task's latest lease.

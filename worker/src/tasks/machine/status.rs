@@ -12,6 +12,7 @@ use longshore_wire::deployment::{
 };
 use longshore_wire::shorten;
 use longshore_wire::task::{TaskSpec, TaskState, TaskStatus};
+use longshore_wire::verdict::Lifetime;
 use std::collections::BTreeSet;
 
 impl TaskMachine {
@@ -150,6 +151,9 @@ impl TaskMachine {
             downloaded_bytes: self.inputs.downloaded_bytes,
             down_services: run.map(Run::down_services).unwrap_or_default(),
             service_failure: process.history.evidence.service_failure.clone(),
+            has_exited_unexpectedly: process.history.result == Some(TaskState::Complete)
+                && process.history.evidence.has_kept_running
+                && Lifetime::of(&specs.active.settings, true) != Lifetime::Job,
             lacks_time_zone: !self.time_zone.is_known(),
             data: None,
             data_note: run.and_then(|run| run.data_note(&specs.active)),

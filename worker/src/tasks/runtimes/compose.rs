@@ -98,6 +98,9 @@ pub(crate) struct Project {
     is_scheduled: bool,
     #[serde(default, rename = "opening")]
     pub(crate) startup: Startup,
+    /// See [`ProjectReport::final_exits`]. These are from the task's earlier runs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) final_exits: BTreeMap<String, i32>,
     /// The addresses that no network of the project may hide from the worker.
     #[serde(default)]
     pub(crate) uplink: Vec<IpAddr>,
@@ -185,6 +188,7 @@ impl Project {
             restart: spec.settings.restart,
             is_scheduled: spec.settings.schedule.is_some(),
             startup: Startup::Up,
+            final_exits: BTreeMap::new(),
             uplink: Vec::new(),
             dir: PathBuf::new(),
             salt: String::new(),

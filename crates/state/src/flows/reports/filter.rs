@@ -181,6 +181,7 @@ impl<'a> ReportFilter<'a> {
                 (reported.start_obstacle, reported.downloaded_bytes) = (None, None);
                 reported.labels = None;
             }
+            reported.has_exited_unexpectedly &= self.nodes.level() >= longshore_wire::level::SAFE_DEFAULTS;
             reported.labels.take_if(|labels| labels.len() > MAX_REPORTED_LABELS_BYTES);
             reported.refusal.take_if(|refusal| refusal.len() > MAX_REFUSAL_BYTES);
             let has_services = self.nodes.level() >= PROBLEMS;

@@ -10,9 +10,11 @@
 //!
 //! Docker applies the restart policies. Three things are left, and each concerns one service alone: a container that
 //! was healthy and turns unhealthy, one that has crashed and that Docker does not start again, and one that is gone.
+//! None of them applies to a service with an explicit `restart: "no"`. See [`final_exits`].
 //!
 //! Times are milliseconds of the boot clock.
 
+mod final_exits;
 mod replica;
 #[cfg(test)]
 pub(crate) mod simulated;
@@ -50,6 +52,10 @@ pub(super) struct Rules {
     /// Whether it has ports or a health check, and so must not exit.
     is_server: bool,
     has_policy: bool,
+    /// Whether it states that it is never restarted.
+    runs_once: bool,
+    /// The services that it depends on, each with whether that must do more than start.
+    dependencies: BTreeMap<String, bool>,
     /// The image's name in the file.
     pub(super) image: String,
 }
@@ -67,11 +73,15 @@ impl Rules {
         let has_ports = !service.ports.is_empty() || !items(service.get("expose")).is_empty();
         let is_awaited = model.is_awaited(name);
         let policy = service.get("deploy")["restart_policy"]["condition"].as_str().or(service.restart.as_deref());
+        let dependencies =
+            service.depends_on.iter().map(|(name, it)| (name.clone(), it.condition != "service_started"));
         Self {
             replicas: service.replicas(),
             is_awaited,
             is_server: !is_awaited && (is_checked || has_ports),
             has_policy: !matches!(policy, None | Some("no" | "none")),
+            runs_once: matches!(policy, Some("no" | "none")),
+            dependencies: dependencies.collect(),
             image: if service.image.0.is_empty() { "(built)".to_owned() } else { service.image.0.clone() },
         }
     }
@@ -115,6 +125,13 @@ pub(super) struct Options {
     pub(super) hides_check_output: bool,
 }
 
+impl Options {
+    /// Whether the flow's `restart` lets a container run again that has no policy of its own.
+    fn may_restart(self) -> bool {
+        self.restart != RestartPolicy::Never && !self.is_scheduled
+    }
+}
+
 /// The services of a project during one run.
 pub(super) struct Judge {
     options: Options,
@@ -137,6 +154,8 @@ pub(super) struct Judge {
     has_run: bool,
     /// When the first `up` ended, until the project has been ready.
     starting_since: Option<u64>,
+    /// See [`ProjectReport::final_exits`]. It begins with those of the earlier runs.
+    pub(super) final_exits: BTreeMap<String, i32>,
     /// Lines for the task's log, each with its service.
     pub(super) notes: Vec<(String, String)>,
 }
@@ -156,6 +175,7 @@ impl Judge {
             healing: BTreeSet::new(),
             has_run: false,
             starting_since: Some(u64::MAX),
+            final_exits: BTreeMap::new(),
             notes: Vec::new(),
         }
     }
@@ -175,7 +195,8 @@ impl Judge {
         let name = replica.container.service();
         let rules = self.rules.get(name).cloned().unwrap_or_default();
         if let Some(history) = self.services.get_mut(name) {
-            history.has_completed |= replica.condition(&rules, self.options, u64::MAX) == ContainerCondition::Completed;
+            let condition = replica.condition(&rules, self.options, u64::MAX);
+            history.has_completed |= matches!(condition, ContainerCondition::Completed | ContainerCondition::Ended);
         }
     }
 
@@ -183,7 +204,10 @@ impl Judge {
     pub(super) fn inherit(&mut self) {
         if self.inherited.is_none() {
             self.inherited = Some(self.replicas.keys().cloned().collect());
-            self.replicas.values_mut().for_each(|it| it.is_left_over = it.container.state.status == Status::Exited);
+            for replica in self.replicas.values_mut() {
+                let is_final = self.final_exits.contains_key(replica.container.service());
+                replica.is_left_over = replica.container.state.status == Status::Exited && !is_final;
+            }
         }
     }
 
@@ -193,6 +217,7 @@ impl Judge {
         let names: BTreeSet<String> = with_containers.chain(self.rules.keys().cloned()).collect();
         self.services.retain(|name, _| names.contains(name));
         for name in names {
+            self.track_final_exit(&name);
             let mut history = self.services.remove(&name).unwrap_or_default();
             self.advance_service(&name, &mut history, is_complete, now);
             self.services.insert(name, history);
@@ -205,9 +230,11 @@ impl Judge {
     fn advance_service(&mut self, name: &str, history: &mut History, is_complete: bool, now: u64) {
         let rules = self.rules.get(name).cloned().unwrap_or_default();
         let (mut state, mut faults, mut count, mut has_recovered) = (ServiceState::Completed, Vec::new(), 0, true);
+        let mut has_ended = false;
         for (id, replica) in self.replicas.iter_mut().filter(|(_, replica)| replica.container.service() == name) {
             let condition = replica.condition(&rules, self.options, now);
             count += 1;
+            has_ended |= condition == ContainerCondition::Ended;
             has_recovered &= condition.state().works() && replica.has_proved_itself(now);
             let is_inherited = self.inherited.as_ref().is_some_and(|inherited| inherited.contains(id));
             history.condition.is_replaced |= !is_inherited;
@@ -219,7 +246,12 @@ impl Judge {
             }
         }
         if count > 0 {
-            history.has_completed = state == ServiceState::Completed;
+            history.condition.has_exited_unexpectedly = has_ended;
+            history.has_completed = state == ServiceState::Completed || has_ended;
+        } else if history.condition.has_exited_unexpectedly {
+            state = ServiceState::LeftStopped;
+        } else if let Some(code) = self.final_exits.get(name) {
+            history.has_completed = *code == 0;
         } else if is_complete && rules.is_awaited {
             history.has_completed = true;
         }
@@ -259,13 +291,16 @@ impl Judge {
     fn repairs_for(&self, name: &str, history: &History, now: u64) -> Vec<Repair> {
         let rules = self.rules.get(name).cloned().unwrap_or_default();
         let mut repairs = Vec::new();
+        if rules.runs_once || self.held_services().contains(name) {
+            return repairs;
+        }
         for (id, replica) in self.replicas.iter().filter(|(_, replica)| replica.container.service() == name) {
             let is_due = match replica.condition(&rules, self.options, now) {
                 ContainerCondition::Unhealthy(_) => replica.has_been_healthy,
                 // The next `up` repeats a job that others wait for.
                 ContainerCondition::Down(_) if rules.is_awaited => false,
                 ContainerCondition::Down(_) => match replica.container.host_config.restart_policy.name {
-                    Policy::No => self.may_restart(),
+                    Policy::No => self.options.may_restart(),
                     // Docker gives up on a container that it cannot start, as while a device is missing.
                     Policy::Always | Policy::UnlessStopped => true,
                     // After any signal from the engine, Docker no longer applies the policy.
@@ -275,7 +310,7 @@ impl Judge {
             };
             repairs.extend(is_due.then(|| Repair::Restart(id.clone())));
         }
-        if history.is_gone && (self.may_restart() || rules.has_policy) {
+        if history.is_gone && (self.options.may_restart() || rules.has_policy) {
             repairs.push(Repair::Create);
         }
         repairs
@@ -288,11 +323,6 @@ impl Judge {
             Vec::from_iter(self.repairs_for(name, history, now).into_iter().map(|repair| (name.clone(), repair)))
         };
         due.flat_map(of_service).collect()
-    }
-
-    /// Whether the flow's `restart` lets a container run again that has no policy of its own.
-    fn may_restart(&self) -> bool {
-        self.options.restart != RestartPolicy::Never && !self.options.is_scheduled
     }
 
     /// Whether no container runs, and none will be started again.

@@ -130,13 +130,15 @@ impl<'a> Launcher<'a> {
         send_report: &'a dyn Fn(&ProjectReport),
     ) -> Self {
         let Project { restart, startup, is_scheduled, has_secrets, .. } = *project;
+        let mut judge = Judge::new(Options { restart, startup, is_scheduled, hides_check_output: has_secrets });
+        judge.final_exits.clone_from(&project.final_exits);
         Self {
             project,
             plan,
             orders,
             send_report,
             last_report: None,
-            judge: Judge::new(Options { restart, startup, is_scheduled, hides_check_output: has_secrets }),
+            judge,
             logs: Logs::new(&project.engine, &project.dir),
             adapted: None,
             actions: FuturesUnordered::new(),
@@ -263,6 +265,8 @@ impl<'a> Launcher<'a> {
     }
 
     fn report(&mut self, mut report: ProjectReport) {
+        // The worker stores these from every report, also from one that has no services.
+        report.final_exits.clone_from(&self.judge.final_exits);
         if self.last_report.as_ref() != Some(&report) {
             self.last_report = Some(report.clone());
             for (_, message) in report.services.values_mut().filter_map(|condition| condition.fault.as_mut()) {

@@ -71,7 +71,7 @@ pub(super) struct Service {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Dependency {
-    condition: String,
+    pub(super) condition: String,
     #[serde(flatten)]
     other: Keys,
 }

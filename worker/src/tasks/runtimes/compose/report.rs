@@ -33,6 +33,9 @@ pub(crate) struct ProjectReport {
     /// How the project differs from what its files say.
     #[serde(default)]
     pub(crate) warnings: Vec<String>,
+    /// The exit code of each service that has ended, and that its `restart` policy does not start again.
+    #[serde(default)]
+    pub(crate) final_exits: BTreeMap<String, i32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +87,9 @@ pub(crate) struct ServiceCondition {
     /// Set if that failure was an exit.
     #[serde(default)]
     pub(crate) exit_code: Option<i32>,
+    /// Whether it is `LeftStopped` because it has exited with 0 after it had kept running.
+    #[serde(default)]
+    pub(crate) has_exited_unexpectedly: bool,
 }
 
 /// The states of a service, from best to worst. It has the worst of its replicas.
@@ -98,7 +104,7 @@ pub(crate) enum ServiceState {
     Waiting,
     /// Someone has stopped or paused it through the engine.
     Stopped,
-    /// The same, more than a minute ago.
+    /// The same, more than a minute ago. Or it has exited with 0, and may be a server or a job.
     LeftStopped,
     /// It has failed, and has not recovered yet.
     Failing,

@@ -28,6 +28,8 @@ impl Project {
         let model = &adapted.model;
         let arguments = match &scope {
             Scope::WithDependencies(services) => services.iter().map(String::as_str).collect(),
+            Scope::Only(services) if services.is_empty() => return Ok(()),
+            Scope::Only(services) => ["--no-deps"].into_iter().chain(services.iter().map(String::as_str)).collect(),
             Scope::All | Scope::Anew => {
                 self.migrate_engine_volumes(adapted).await?;
                 self.clear_outdated(plan, model, &scope).await?;

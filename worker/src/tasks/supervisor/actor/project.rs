@@ -150,6 +150,7 @@ impl ProjectDriver {
     pub(super) async fn begin_run(&mut self, machine: &TaskMachine, plan: &mut RunPlan) -> io::Result<()> {
         let Some(mut project) = plan.project.clone() else { return Ok(()) };
         project.startup = machine.project.startup(&machine.specs, &machine.process);
+        project.final_exits.clone_from(machine.process.final_exits());
         self.note.send_replace(None);
         let spec = machine.spec().clone();
         project.holds_adoption = machine.holds_adoption();

@@ -31,10 +31,8 @@ impl Site {
     fn report_replaced(&mut self, db: (ServiceState, u32), printer: (ServiceState, u32), is_replaced: bool) {
         let condition = |name: &str, (state, failures): (ServiceState, u32)| {
             let fault = (failures > 0).then(|| (Cause::Crashed, format!("service '{name}' exited with code 3")));
-            (
-                name.to_owned(),
-                ServiceCondition { state, is_ready: state.works(), failures, fault, exit_code: Some(3), is_replaced },
-            )
+            let usual = ServiceCondition { is_ready: state.works(), exit_code: Some(3), ..Default::default() };
+            (name.to_owned(), ServiceCondition { state, failures, fault, is_replaced, ..usual })
         };
         let services = [condition("db", db), condition("printer", printer)].into();
         let report = ProjectReport { up: condition("", (Up, 0)).1, services, ..ProjectReport::default() };

@@ -251,3 +251,20 @@ fn target_of_a_rollback_is_returned_to_although_it_has_yet_to_run() {
     site.exit(1);
     assert_eq!(site.starts, [2, 3, 1]);
 }
+
+#[test]
+fn exit_with_code_0_after_a_minute_is_unexpected_unless_the_flow_declares_a_job() {
+    let is_unexpected = |restart, uptime_ms| {
+        let mut first = deployment(1, 1);
+        first.spec.settings.restart = restart;
+        let mut site = Site::running(first);
+        site.wait(uptime_ms);
+        site.exit(0);
+        site.machine = reload(&site.machine);
+        assert_eq!((site.progress().verdict, site.starts.len()), (Some(Verdict::Completed), 1));
+        site.progress().has_exited_unexpectedly
+    };
+    assert!(is_unexpected(RestartPolicy::OnFailure, 60_000));
+    assert!(!is_unexpected(RestartPolicy::OnFailure, 20_000));
+    assert!(!is_unexpected(RestartPolicy::Never, 60_000));
+}

@@ -22,6 +22,8 @@ const DEFAULT_HEALTH_RETRIES: u64 = 3;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ContainerCondition {
     Completed,
+    /// It has exited with 0 after it had kept running. A server must not stay down unnoticed, nor a job run twice.
+    Ended,
     Ready,
     Starting,
     Waiting,
@@ -41,7 +43,7 @@ impl ContainerCondition {
             Self::Starting => ServiceState::Starting,
             Self::Waiting => ServiceState::Waiting,
             Self::Stopped { is_overdue: false } => ServiceState::Stopped,
-            Self::Stopped { is_overdue: true } => ServiceState::LeftStopped,
+            Self::Stopped { is_overdue: true } | Self::Ended => ServiceState::LeftStopped,
             Self::Unhealthy(_) => ServiceState::Failing,
             Self::Down(_) => ServiceState::Failed,
         }
@@ -74,6 +76,8 @@ pub(in crate::tasks::runtimes::compose) struct Replica {
     since: u64,
     /// Whether it has been healthy since it last started.
     pub(super) has_been_healthy: bool,
+    /// Whether it has run for a minute since it last started. Set when it exits.
+    has_lasted: bool,
     interference: Interference,
     /// From the latest event, because a restart resets the one in the description.
     last_exit_code: i32,
@@ -93,6 +97,7 @@ impl Replica {
         Self {
             since: if state.status == Status::Running { now.saturating_sub(uptime_ms) } else { now },
             has_been_healthy: state.health.status == HealthStatus::Healthy,
+            has_lasted: false,
             interference: Interference::None,
             last_exit_code: state.exit_code,
             restart: has_crashed.then_some(Restart { code: state.exit_code, uptime_ms: 0 }),
@@ -118,6 +123,7 @@ impl Replica {
             self.is_left_over = false;
         }
         if has_started || new.state.status != old.state.status {
+            self.has_lasted = !has_started && old.is_up() && now.saturating_sub(self.since) >= STABLE_RUN_MS;
             self.since = now;
         }
         self.has_been_healthy |=
@@ -205,13 +211,21 @@ impl Replica {
                     && !rules.is_server
                     && matches!(self.policy(), Policy::No | Policy::OnFailure) =>
             {
-                ContainerCondition::Completed
+                let is_job = !self.has_lasted || rules.runs_once || !options.may_restart();
+                if is_job { ContainerCondition::Completed } else { ContainerCondition::Ended }
             }
             Status::Exited => ContainerCondition::Down(self.describe_exit(state.exit_code)),
         }
     }
 
-    const fn policy(&self) -> Policy {
+    /// Returns its exit code if it has ended by itself. Docker has then given up on it.
+    pub(super) fn own_exit_code(&self) -> Option<i32> {
+        let state = &self.container.state;
+        let has_exited = state.status == Status::Exited && state.error.is_empty();
+        (has_exited && !self.is_left_over && !self.was_signalled()).then_some(state.exit_code)
+    }
+
+    pub(super) const fn policy(&self) -> Policy {
         self.container.host_config.restart_policy.name
     }
 

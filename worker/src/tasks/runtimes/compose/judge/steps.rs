@@ -21,6 +21,7 @@ pub(crate) enum Scope {
     /// All, after the project has been taken down.
     Anew,
     WithDependencies(Vec<String>),
+    Only(Vec<String>),
 }
 
 /// Why `up` has failed. Texts are for users.
@@ -61,7 +62,7 @@ impl Judge {
                 let waiting = self.waiting_services();
                 if !waiting.is_empty() {
                     self.progress = Progress::Applying;
-                    return vec![Step::Up(Scope::WithDependencies(waiting))];
+                    return vec![Step::Up(self.restrict(Scope::WithDependencies(waiting)))];
                 }
                 self.progress = Progress::Done;
             }
@@ -81,8 +82,8 @@ impl Judge {
             self.options.startup = Startup::Up;
         }
         match self.options.startup {
-            Startup::Up => Some(Scope::All),
-            Startup::Restart => Some(Scope::Anew),
+            Startup::Up => Some(self.restrict(Scope::All)),
+            Startup::Restart => Some(self.restrict(Scope::Anew)),
             Startup::Watch => {
                 self.replicas.values_mut().for_each(|replica| replica.is_left_over = false);
                 self.finish_up(Ok(()), now);
@@ -118,7 +119,7 @@ impl Judge {
         // `up` starts every container that has exited.
         let has_exited =
             self.replicas.values().any(|it| it.container.state.status == Status::Exited && !it.is_left_over);
-        if self.may_restart() || !has_exited {
+        if self.options.may_restart() || !has_exited {
             self.progress = if is_blocked { Progress::Blocked(retry_at) } else { Progress::Due(retry_at) };
         }
     }
@@ -150,7 +151,11 @@ impl Judge {
     }
 
     pub(crate) fn has_completed(&self) -> bool {
-        self.up.is_ready && self.states().all(|state| state == ServiceState::Completed)
+        let has_finished = |it: &ServiceCondition| match it.state {
+            ServiceState::LeftStopped => it.has_exited_unexpectedly,
+            state => state == ServiceState::Completed,
+        };
+        self.up.is_ready && self.services.values().all(|history| has_finished(&history.condition))
     }
 
     /// Returns an exit code and its description if every service has completed, or one has failed and the flow does not
@@ -162,7 +167,7 @@ impl Judge {
         }
         let failed_service = self.services.values().map(|it| &it.condition).find(|it| it.state == ServiceState::Failed);
         let (_, message) = if self.up.state.is_failing() { &self.up } else { failed_service? }.fault.as_ref()?;
-        let is_over = !self.may_restart() && self.progress == Progress::Done && self.is_idle(now);
+        let is_over = !self.options.may_restart() && self.progress == Progress::Done && self.is_idle(now);
         let code = self.replicas.values().map(|it| it.container.state.exit_code).find(|code| *code != 0);
         (self.options.is_scheduled || is_over).then_some((code.unwrap_or(1), message))
     }

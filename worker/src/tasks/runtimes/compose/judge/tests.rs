@@ -226,3 +226,41 @@ fn a_project_that_gets_no_container_cannot_start_and_has_not_crashed() {
     assert!(judge.next_steps(0, 0).is_empty());
     assert!(matches!(judge.next_steps(0, backoff_ms(0))[..], [Step::Load]));
 }
+
+#[test]
+fn a_service_whose_policy_is_used_up_runs_again_neither_for_a_repair_nor_for_up() {
+    let waits = json!({"depends_on": {"migrate": {"condition": "service_completed_successfully"}}});
+    let services = json!({
+        "db": {}, "migrate": {"restart": "no"}, "seed": {"restart": "no"}, "sync": {"restart": "on-failure"}, "web": waits,
+        "proxy": {"depends_on": {"web": {"condition": "service_started"}}},
+        "report": {"depends_on": {"seed": {"condition": "service_started"}}},
+    });
+    let mut project = Project::ready(services);
+    for name in ["migrate", "seed", "sync"] {
+        project.set(name, exited(1));
+        assert_eq!(project.condition(name), (ServiceState::Failed, 1));
+    }
+    assert!(project.healed().is_empty());
+
+    ["migrate", "seed", "sync", "web"].iter().for_each(|name| project.judge.forget(name));
+    project.wait(5000);
+    assert_eq!((project.condition("migrate").0, project.healed()), (ServiceState::Failed, Vec::new()));
+    let Scope::Only(started) = project.judge.restrict(Scope::All) else { panic!("`up` would start every service") };
+    assert_eq!(started, ["db", "report"]);
+}
+
+#[test]
+fn a_service_that_exits_with_0_after_a_minute_is_down_unless_it_declares_itself_a_job() {
+    let mut project = Project::ready(json!({"db": {}, "import": {"restart": "no"}, "till": {}}));
+    project.wait(STABLE_RUN_MS);
+    project.set("import", exited(0));
+    project.set("till", exited(0));
+    let states = |project: &Project| ["import", "till"].map(|name| project.condition(name).0);
+    assert_eq!(states(&project), [ServiceState::Completed, ServiceState::LeftStopped]);
+
+    project.judge.forget("till");
+    project.wait(5000);
+    assert_eq!((states(&project)[1], project.healed()), (ServiceState::LeftStopped, Vec::new()));
+    project.set("db", exited(0));
+    assert!(project.judge.has_completed());
+}

@@ -49,7 +49,8 @@ impl ProjectVerdict {
             // A change of a service is then an attempt to repair it.
             baseline.excused.retain(|name| report.services.get(name).is_none_or(|it| !it.is_replaced));
         }
-        let failures = conditions(&report).filter_map(|(name, condition)| baseline.count(name, condition)).collect();
+        let count = |(name, condition)| baseline.count(name, condition, report.final_exits.contains_key(name));
+        let failures = conditions(&report).filter_map(count).collect();
         let counted = || conditions(&report).filter(|(name, _)| !baseline.excused.contains(*name));
         // A project that has worked is running after a boot, even if one of its services fails then.
         let is_ready = counted().all(|(_, it)| it.is_ready || (baseline.has_been_healthy && is_broken(it.state)));
@@ -107,7 +108,7 @@ impl ProjectVerdict {
 }
 
 impl Baseline<'_> {
-    fn count(&mut self, name: &str, condition: &ServiceCondition) -> Option<NewFailure> {
+    fn count(&mut self, name: &str, condition: &ServiceCondition, is_final: bool) -> Option<NewFailure> {
         let new = condition.failures.saturating_sub(self.counted_failures.get(name).copied().unwrap_or(0));
         if condition.failures > 0 {
             self.counted_failures.insert(name.to_owned(), condition.failures);
@@ -115,7 +116,7 @@ impl Baseline<'_> {
         if new == 0 || self.excused.contains(name) {
             return None;
         }
-        let stays_down = !self.may_restart && condition.state == ServiceState::Failed;
+        let stays_down = is_final || (!self.may_restart && condition.state == ServiceState::Failed);
         Some(NewFailure {
             service: (name != UP).then(|| name.to_owned()),
             fault: condition.fault.clone()?,
@@ -152,6 +153,9 @@ fn describe(name: &str, condition: &ServiceCondition) -> Option<String> {
             condition.fault.as_ref().map(|(_, message)| message.clone())
         }
         ServiceState::Waiting => Some("a service waits for those that it depends on".to_owned()),
+        ServiceState::LeftStopped if condition.has_exited_unexpectedly => Some(format!(
+            "service '{name}' exited with code 0 after it had kept running; declare `restart: always` for a server, or `restart: \"no\"` for a job"
+        )),
         ServiceState::Stopped | ServiceState::LeftStopped => {
             Some(format!("service '{name}' was stopped through Docker"))
         }
