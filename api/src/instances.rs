@@ -11,7 +11,7 @@ pub use changes::{
 pub use convergence::{Convergence, GateReason, Unsettled, UnsettledReason, Wait};
 pub use rollouts::{
     FailedRollout, PromoteRollout, Rollout, RolloutKind, RolloutOptions, RolloutState, SecretOperation, StartRollout,
-    Window,
+    Undo, Window,
 };
 
 use crate::apps::{DataPolicy, Reservation, VersionSource, VersionWarning};

@@ -106,7 +106,8 @@ fn roll_back_a_secret(page: &Page<'_>, cluster: &Cluster) {
     assert_eq!(cli.json(&["flow", "show", "shop"])["upgrade"]["secret_operation"], "put");
     audit_page(page, "rollback-secret");
 
-    confirm(page, "Roll back");
+    page.click("dialog[open] button:enabled", "Roll back");
+    confirm(page, "Roll back anyway");
     page.wait_texts("#tasks .change", &["older value of shop/db"; 2]);
     page.wait_texts("#outdated-secrets .state", &["2 tasks have an older value of secret shop/db"]);
     audit_page(page, "older-secret");

@@ -63,7 +63,7 @@ class Fixtures(unittest.TestCase):
             self.assert_results_retained(cluster, responses)
             self.assertNotRegex(cluster.nodes["w1"].log.read_text(), "ERROR|damaged|corrupt")
 
-            cluster.text("flow rollback till --detach")
+            cluster.text("flow rollback till --detach --force")
             assert_task_inputs(cluster, "till", reports["till"], PIN="1111")
             self.join(cluster, responses)
             assert_task_inputs(cluster, "south", reports["till"], "w9", DB="southern", SHOP="south at w9")

@@ -27,7 +27,7 @@ fn has_given_up(task: &Value) -> bool {
 fn a_failed_service_runs_no_more_often_than_its_policy_says_even_after_a_power_cut() {
     let Some(mut fleet) = Fleet::start() else { return };
     let (has_succeeded, output) = fleet.apply(&[("compose.yaml", SHOP)], &[]);
-    assert!(!has_succeeded && output.contains("exited with code 1"), "{output}");
+    assert!(!has_succeeded && output.contains("1 of 1 tasks have failed"), "{output}");
     let runs = |fleet: &Fleet| fleet.exec("db", "sort /db/runs | xargs");
     let wait_until_given_up = |fleet: &Fleet| {
         wait_for("the failure", || {

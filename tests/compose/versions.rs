@@ -50,8 +50,8 @@ fn data_follows_a_volumes_name_and_a_changed_file_arrives_as_with_git() {
         true,
         &["no longer mounts volume renamed"],
     );
-    let output = assert_applied(fleet.apply(&[], &[]), true, &["keeps 'volumes/rows' in its data directory"]);
-    assert_eq!(output.matches("leaves data behind").count(), 1, "{output}");
+    assert_applied(fleet.apply(&[], &[]), false, &["leaves data behind", "--empty"]);
+    assert_applied(fleet.apply(&[], &["--empty"]), true, &["keeps 'volumes/rows' in its data directory"]);
     fleet.stop();
 }
 

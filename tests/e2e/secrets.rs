@@ -47,10 +47,11 @@ fn rolling_back_a_put_says_so_until_the_value_is_put_again() {
     put(&fleet.cli, &["till/db", "--wait"], "new");
 
     assert_eq!(fleet.instance("till")["rollback"]["secrets"], json!(["till/db"]));
-    for line in ["flow rollback till --dry-run", "flow rollback till", "flow show till"] {
+    for line in ["flow rollback till --dry-run", "flow rollback till --undo secret", "flow show till"] {
         assert_mentions(&fleet.run(line, 0).to_lowercase(), &["till/db", "older value"]);
     }
     fleet.expect_starts("till-w1", &["1 old", "1 new", "1 old"]);
+    assert_mentions(&fleet.run("flow rollback till --undo secret", 4), &["rolled back before"]);
     fleet.run("secret list", 0);
     let secret = fleet.cli.json(&["secret", "list"])[0].clone();
     assert_eq!(json!([secret["outdated_tasks"], secret["withdrawn_from"]]), json!([1, ["till"]]));

@@ -34,6 +34,9 @@ requests! {
         /// Whether to ignore the instance's maintenance window.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub now: bool,
+        /// For a rollback, what it undoes. It is needed only if the last change was that of a secret.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub undo: Option<Undo>,
         /// Whether to only return the `plan`, without changing anything.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub dry_run: bool,
@@ -180,6 +183,14 @@ enums! {
         Complete,
         /// The canaries are ready, and the rollout waits to be promoted.
         Held,
+    }
+
+    /// What a rollback undoes.
+    pub enum Undo {
+        /// The last change of the version, the arguments or the placement. Secrets keep their values.
+        Version,
+        /// The new value of a secret, which must be the last change.
+        Secret,
     }
 
     /// What a rollout changes.

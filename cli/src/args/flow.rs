@@ -1,7 +1,7 @@
 //! Arguments of `longshore flow`.
 
 use super::ReadOptions;
-use super::rollout::{ROLLOUTS, RolloutOptions, StorableOptions, WindowOptions};
+use super::rollout::{ConsentFlags, ROLLOUTS, RolloutOptions, StorableOptions, WindowOptions};
 use clap::{Args, Subcommand};
 use longshore_wire::lease::LeaseLength;
 
@@ -52,10 +52,24 @@ Examples:
   longshore flow update shop --store-options --batch 25% --auto-rollback"))]
     Update(Update),
     /// Continue a rollout that waits for promotion after its canary
+    #[command(mut_arg("force", |arg| arg.help("Continue even if a canary is failing")))]
     Promote(Promote),
-    /// Roll back the last upgrade or update, in waves. If the last change was a `secret put`, return to the older value
+    /// Roll back the last upgrade or update, or a `secret put`, in waves
     #[command(mut_args(hide_if_unused_by_rollback))]
     Rollback(Rollback),
+}
+
+impl Flow {
+    /// The flags with which a command that changes an instance accepts its dangers.
+    pub(crate) fn consents(&self) -> ConsentFlags {
+        match self {
+            Self::Start(Start { consents, .. }) | Self::Promote(Promote { consents, .. }) => *consents,
+            Self::Upgrade(Upgrade { waves, .. })
+            | Self::Update(Update { waves, .. })
+            | Self::Rollback(Rollback { waves, .. }) => waves.consents,
+            _ => ConsentFlags::default(),
+        }
+    }
 }
 
 /// The heading, in the help, of the options that decide where tasks run.
@@ -116,6 +130,8 @@ pub struct Start {
     /// Wait until all tasks are ready or complete (up to --timeout); exit with code 1 if any task fails
     #[arg(long)]
     pub wait: bool,
+    #[command(flatten)]
+    pub consents: ConsentFlags,
     #[command(flatten)]
     pub window: WindowOptions,
     #[command(flatten)]
@@ -203,9 +219,6 @@ pub struct Update {
     /// ends, and its tasks catch up
     #[arg(long, group = "change", help_heading = ROLLOUTS)]
     pub store_options: bool,
-    /// Let tasks start without their data, if the new placement excludes the workers that have it
-    #[arg(long)]
-    pub empty: bool,
     /// Show the new specification and which tasks would restart, end and start, without changing anything
     #[arg(long)]
     pub dry_run: bool,
@@ -233,9 +246,10 @@ pub struct Upgrade {
 pub struct Rollback {
     #[command(flatten)]
     pub instance: InstanceArg,
-    /// Let tasks start without their data, if the new placement excludes the workers that have it
-    #[arg(long)]
-    pub empty: bool,
+    /// What to undo if a secret has changed last: `version` keeps the new value and undoes the last upgrade or update,
+    /// and `secret` returns to the older value
+    #[arg(long, value_parser = ["version", "secret"], value_name = "WHAT")]
+    pub undo: Option<String>,
     /// Show which settings, secrets and tasks would change, without changing anything
     #[arg(long)]
     pub dry_run: bool,
@@ -248,9 +262,8 @@ pub struct Rollback {
 pub struct Promote {
     #[command(flatten)]
     pub instance: InstanceArg,
-    /// Continue even if a canary is failing
-    #[arg(long)]
-    pub force: bool,
+    #[command(flatten)]
+    pub consents: ConsentFlags,
     /// Ignore the instance's maintenance window
     #[arg(long)]
     pub now: bool,

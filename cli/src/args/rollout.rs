@@ -7,6 +7,20 @@ use std::time::Duration;
 pub(super) const ROLLOUTS: &str = "Rollouts";
 const WINDOW: &str = "Maintenance window";
 
+/// The flags that accept the dangers of a change to an instance.
+#[derive(Debug, Default, Clone, Copy, Args)]
+pub struct ConsentFlags {
+    /// Go ahead even if a task would start without its data
+    #[arg(long)]
+    pub empty: bool,
+    /// Go ahead even if data would be deleted
+    #[arg(long)]
+    pub purge: bool,
+    /// Go ahead despite any other danger, such as the return of a change that was rolled back
+    #[arg(long)]
+    pub force: bool,
+}
+
 /// The rollout options that can also be stored with an instance.
 #[derive(Debug, Default, Args)]
 pub struct StorableOptions {
@@ -39,11 +53,13 @@ pub struct StorableOptions {
 // clap does not fill the group of a struct that flattens another one.
 #[group(id = "rollout", args = [
     "batch", "max_failures", "deadline", "min_ready", "auto_rollback", "canary", "freeze", "no_auto_rollback",
-    "no_canary", "no_freeze", "now", "wait", "detach",
+    "no_canary", "no_freeze", "now", "wait", "detach", "empty", "purge", "force",
 ])]
 pub struct RolloutOptions {
     #[command(flatten)]
     pub storable: StorableOptions,
+    #[command(flatten)]
+    pub consents: ConsentFlags,
     /// Do not roll back automatically, even if the instance's stored options say so
     #[arg(long, conflicts_with = "auto_rollback", help_heading = ROLLOUTS)]
     pub no_auto_rollback: bool,

@@ -4,7 +4,7 @@
 //! file ──▶ pack the apps ──▶ plan and validate the changes ──▶ send ordinary API requests ──▶ wait
 //! ```
 //!
-//! Nothing is changed until the whole plan has been validated.
+//! Nothing is changed until the whole plan has been validated, and its dangers have been accepted.
 
 mod apps;
 mod data_from;
@@ -29,6 +29,7 @@ use crate::common::failures::Failures;
 use crate::common::follow::follow;
 use crate::common::follow::follow_catch_up;
 use crate::common::instance::unsettled;
+use crate::common::options;
 use crate::common::progress;
 use crate::common::task;
 use crate::common::wait;
@@ -125,6 +126,9 @@ pub fn apply<'a>(
             output::message("dry run: nothing was changed");
             return check_all_applied(&plan.report);
         }
+        let remote = Remote { api: options::consenting(client, args.waves.consents), ..remote.clone() };
+        let remote = &remote.confirm(&plan.report.dangers()).await?;
+        let client = &remote.api;
         let versions = apps.deploy(client, &plan.deploy, args.note.as_ref()).await?;
         for step in plan.topics {
             match step {
@@ -196,7 +200,7 @@ fn check_all_applied(report: &Report) -> anyhow::Result<()> {
     }
     let names = output::format_names(&report.not_retried);
     let message = format!(
-        "the change of {names} has already failed or was rolled back; correct it, or apply it again without --no-retry"
+        "the change of {names} has already failed or was rolled back; correct it, or try it again with --force instead of --no-retry"
     );
     Err(CliError::new(Exit::Failed, message).into())
 }

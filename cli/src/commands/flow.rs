@@ -31,6 +31,7 @@ use crate::common::warnings::{self, missing_topics, warnings};
 
 /// Runs a `longshore flow` subcommand.
 pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
+    let remote = &Remote { api: options::consenting(&remote.api, args.consents()), ..remote.clone() };
     match args {
         Flow::Start(args) if args.dry_run => {
             let instance = start(&remote.api, &args).await?;
@@ -89,9 +90,9 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
         Flow::Release(args) => release(remote, args).await,
         Flow::Resume(args) => change_state(remote, args, instances::RESUME, ["resuming", "resumed"]).await,
         Flow::Upgrade(args) => rollout::upgrade(remote, &args).await,
-        Flow::Update(args) => rollout::update(&remote.consenting(Consent::Empty, args.empty), &args).await,
+        Flow::Update(args) => rollout::update(remote, &args).await,
         Flow::Promote(args) => rollout::promote(remote, &args).await,
-        Flow::Rollback(args) => rollout::rollback(&remote.consenting(Consent::Empty, args.empty), &args).await,
+        Flow::Rollback(args) => rollout::rollback(remote, &args).await,
     }
 }
 
@@ -169,6 +170,9 @@ fn print_dry_run(instance: &Instance) -> anyhow::Result<()> {
     }
     for (heading, warning) in warnings(instance) {
         output::line(&format!("{heading}: {warning}"))?;
+    }
+    for danger in instance.plan.iter().flat_map(plan::describe_dangers) {
+        output::line(&danger)?;
     }
     print_lease_note(instance);
     output::message("dry run: nothing was started");

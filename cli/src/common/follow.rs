@@ -259,7 +259,7 @@ fn describe_recovery(instance: &Instance, failed: &Rollout) -> String {
             retry = format!("{subject} has also changed that task, and may be the cause. {retry}");
         }
         if instance.rollback.as_ref().is_some_and(|rollback| !rollback.secrets.is_empty()) {
-            return format!("{retry}, and `longshore flow rollback {name}` returns to the older value");
+            return format!("{retry}, and `longshore flow rollback {name} --undo secret` returns to the older value");
         }
         return retry;
     }

@@ -1,15 +1,22 @@
 //! Converts rollout options and maintenance windows from the command line to the API's types, and describes them.
 
-use crate::args::rollout::{RolloutOptions, StorableOptions, WindowOptions};
+use crate::args::rollout::{ConsentFlags, RolloutOptions, StorableOptions, WindowOptions};
 use crate::error::CliError;
 use crate::output;
 use longshore_api::instances::{self, StartRollout, Window};
 use longshore_api::requests::Batch;
+use longshore_api::{Client, Consent};
 use longshore_wire::deployment;
 use std::time::Duration;
 
 /// The time zone of a window that names none.
 const DEFAULT_TIME_ZONE: &str = "UTC";
+
+/// Returns a client whose requests carry the consents of these flags.
+pub(crate) fn consenting(client: &Client, flags: ConsentFlags) -> Client {
+    let consents = client.consents().with(Consent::Empty, flags.empty).with(Consent::Purge, flags.purge);
+    client.with_consents(consents.with(Consent::Force, flags.force))
+}
 
 /// Converts the options of one rollout to an API request without a target version.
 pub(crate) fn to_request(waves: &RolloutOptions) -> StartRollout {

@@ -74,7 +74,13 @@ fn describe_effects(plan: &InstancePlan) -> Vec<String> {
     if effects.is_empty() {
         effects.push("affects no task".to_owned());
     }
+    effects.extend(describe_dangers(plan));
     effects
+}
+
+/// Describes each danger of a plan, with the flag that accepts it.
+pub(crate) fn describe_dangers(plan: &InstancePlan) -> impl Iterator<Item = String> {
+    plan.dangers.iter().map(|danger| format!("needs --{}: {}", danger.consent, output::sanitize(&danger.text)))
 }
 
 /// Describes the tasks that a change of labels separates from the providers in their site, for each service.
@@ -111,20 +117,6 @@ pub(crate) fn describe_delays(planned: &Instance, request: &StartRollout) -> Vec
 /// Whether a canary or a window can delay a plan. Neither delays a mere change of placement.
 fn can_be_delayed(plan: &InstancePlan) -> bool {
     !plan.restart.is_empty() || (!plan.start.is_empty() && plan.from_version != plan.to_version)
-}
-
-/// Returns a warning if an update ends tasks. With a new version, the operator may have meant a canary.
-pub(crate) fn describe_ended_tasks(plan: &InstancePlan) -> Option<String> {
-    if plan.end.is_empty() {
-        return None;
-    }
-    let name = display_text(&plan.instance);
-    let tasks = format_count(plan.end.len(), "task");
-    let mut warning = format!("this update ends {tasks} of {name}, on {}", format_names(&plan.end));
-    if plan.from_version != plan.to_version {
-        warning += "; to try a version on some workers while the others keep running, use --canary";
-    }
-    Some(warning)
 }
 
 /// Describes each setting that differs between two specifications, as `version: 2 -> 1`.
@@ -171,14 +163,6 @@ mod tests {
             describe_effects(&plan),
             ["restarts 1 task: w1", "ends 2 tasks: w2, w3", "gives 1 task an OLDER value of the secret web/db"]
         );
-    }
-
-    #[test]
-    fn canary_is_suggested_only_if_the_version_changes_too() {
-        let plan = |to_version| InstancePlan { to_version, end: vec!["w2".into()], ..InstancePlan::default() };
-        assert!(!describe_ended_tasks(&plan(0)).unwrap().contains("--canary"));
-        assert!(describe_ended_tasks(&plan(1)).unwrap().contains("--canary"));
-        assert_eq!(describe_ended_tasks(&InstancePlan::default()), None);
     }
 
     #[test]

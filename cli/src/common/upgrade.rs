@@ -41,17 +41,21 @@ pub(crate) async fn upgrade_instance(
 
 /// Upgrades the instances of a newly deployed app one by one. After a failure, the remaining instances are skipped.
 pub(crate) async fn upgrade_all(client: &Client, deployed: &Deployed, waves: &RolloutOptions) -> anyhow::Result<()> {
+    let client = &options::consenting(client, waves.consents);
     let mut result = Ok(());
     let mut has_failed = false;
     for instance in upgradable_instances(client, &deployed.app).await? {
         let name = display_text(&instance.instance);
+        // To name a version that has failed would ask for its retry. Unnamed, it is still the target: it is the newest.
+        let is_retry = instance.specifications.iter().any(|spec| spec.version == deployed.version && spec.failed);
+        let to = (!is_retry).then_some(deployed.version);
         if has_failed {
             output::message(&format!(
                 "{name} stays at version {}, because the upgrade of another instance failed",
                 instance.version
             ));
             warnings::print_outdated_secrets(&instance);
-        } else if let Err(error) = upgrade_instance(client, &name, Some(deployed.version), waves).await {
+        } else if let Err(error) = upgrade_instance(client, &name, to, waves).await {
             // A rollout that is merely waiting must not block the upgrades of the other instances.
             has_failed = CliError::from_anyhow(&error).is_none_or(|failed| failed.exit_code() != Exit::TimedOut as u8);
             result = Err(error);

@@ -104,10 +104,13 @@ pub(crate) fn print_failed_changes(instance: &Instance) {
     }
 }
 
-/// Warns about each secret whose newest value some tasks lack.
+/// Warns about each secret whose newest value some tasks lack, unless a rollout is bringing it.
 pub(crate) fn print_outdated_secrets(instance: &Instance) {
-    for warning in describe_outdated_secrets(instance) {
-        warn(Some(&format!("{}: {warning}", instance.instance)));
+    let running = instance.secret_rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Running);
+    for outdated in &instance.outdated_secrets {
+        if outdated.withdrawn || running.is_none_or(|rollout| !rollout.secrets.contains(&outdated.secret)) {
+            warn(Some(&format!("{}: {}", instance.instance, describe_outdated_secret(instance, outdated))));
+        }
     }
 }
 

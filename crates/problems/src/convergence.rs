@@ -147,7 +147,12 @@ fn is_failing_now(inputs: &Inputs, task: &Task, shown: TaskState) -> bool {
                 inputs.state.flows().instances().get(&task.instance).and_then(|it| inputs.state.runtime_of(it));
             runtime.is_some_and(|runtime| runtime == COMPOSE_RUNTIME)
         }
-        TaskState::Starting | TaskState::Paused | TaskState::Stopping => false,
+        // A service that is not restarted keeps its project from ever becoming ready.
+        TaskState::Starting => {
+            let failure = task.current_status().and_then(|status| status.deployment.as_ref()?.service_failure.as_ref());
+            failure.is_some_and(|failure| failure.restarts == 0)
+        }
+        TaskState::Paused | TaskState::Stopping => false,
         TaskState::Unknown => task.state() == TaskState::Unknown,
         _ => true,
     }

@@ -1,16 +1,18 @@
 //! Predicts what a command would do to the tasks, for dry runs.
 
+mod dangers;
 mod values;
 
 use crate::command::Command;
 use crate::flows::assign::Move;
+use crate::flows::options::UpgradeTarget;
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::rollout::Rollout;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::outcome::{ApplyContext, Reply};
 use crate::placement::Placer;
-use crate::rollouts::{missing_protections, unmatched_selectors, unused_options, uses_window};
+use crate::rollouts::{unmatched_selectors, unused_options, uses_window};
 use longshore_wire::{Code, Failure, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,6 +50,8 @@ pub struct InstancePlan {
 pub enum Danger {
     /// A task would start without its data.
     EmptyStart(String),
+    /// Data would be deleted.
+    Deletion(String),
     Other(String),
 }
 
@@ -114,7 +118,6 @@ impl State {
             let mut plan = InstancePlan { instance: instance.name.clone(), ..InstancePlan::default() };
             let earlier = self.flows.instances.get(&instance.name).unwrap_or(instance);
             plan.warnings = unused_options(&after.flows, earlier, instance);
-            plan.warnings.extend(missing_protections(&after.flows, earlier, instance));
             if named.is_some() {
                 plan.warnings.extend(unmatched_selectors(&after.flows, Some(earlier), instance));
             }
@@ -145,7 +148,9 @@ impl State {
                 }
             }
             plan.warnings.extend(after.flows.min_ready_warning(Some(earlier), instance, &plan.start));
-            plan.warnings.extend(after.flows.apps.left_behind_warning(instance, plan.from_version, plan.to_version));
+            if named.is_some() {
+                after.plan_dangers(command, earlier, instance, &mut plan);
+            }
             if named.is_some() || is_relabelling {
                 self.plan_sites(&after, instance, &mut plan);
             }
@@ -200,6 +205,20 @@ impl State {
             .map(|(_, node)| node.id)
             .collect();
         true
+    }
+
+    /// Adds the dangers of the command that has turned `earlier` into `instance`. `self` is the state after it.
+    fn plan_dangers(&self, command: &Command, earlier: &Instance, instance: &Instance, plan: &mut InstancePlan) {
+        let started = |it: &Instance| it.rollout.as_ref().map(|rollout| rollout.revision);
+        if started(earlier) != started(instance) {
+            // An upgrade that names its version asks for the retry.
+            if !matches!(command, Command::Upgrade { to: UpgradeTarget::Version(_), overrides, .. } if !overrides.undoes_spec)
+            {
+                plan.dangers.extend(self.flows.retry_danger(earlier, instance));
+            }
+            plan.dangers.extend(self.flows.data_dangers(earlier, instance));
+        }
+        plan.dangers.extend(self.flows.selector_dangers(earlier, instance, plan));
     }
 
     /// Spares the tasks that are frozen in `after`, and adds those that catch up because they no longer are. The

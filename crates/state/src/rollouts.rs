@@ -18,8 +18,8 @@ mod stage;
 mod switch_policy;
 mod view;
 
+pub(crate) use options::unused_options;
 pub use options::{ChangeKind, resolve_options, unmatched_selectors};
-pub(crate) use options::{missing_protections, unused_options};
 pub use stage::Stage;
 pub(crate) use switch_policy::uses_window;
 

@@ -126,7 +126,7 @@ fn tasks_that_a_change_has_not_reached_are_counted() {
     assert_eq!(fixture.ok("PUT /v1/secrets/till/db", "second")["changed"], true);
     let rotated = fixture.wait_field("/secret_rollout/state", "complete");
     assert_eq!((&rotated["upgrade"]["ready"], &rotated["rollback"]["secrets"]), (&json!(2), &json!(["till/db"])));
-    fixture.ok("POST /v1/instances/till/rollback", "{}");
+    fixture.ok("POST /v1/instances/till/rollback", r#"{"undo": "secret"}"#);
     let withdrawn = fixture.wait_field("/secret_rollout/state", "complete");
     assert_eq!(withdrawn["outdated_secrets"], json!([{"secret": "till/db", "tasks": 2, "withdrawn": true}]));
     let secret = &fixture.ok("GET /v1/secrets", "")[0];

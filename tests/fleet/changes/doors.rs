@@ -116,7 +116,7 @@ fn try_bad_values(fleet: &Fleet, sites: usize) {
     for _ in 0..2 {
         assert_eq!(try_put(&fleet.cli, &["till/db", "--wait"], "wrong").status.code(), Some(1));
     }
-    fleet.run("flow rollback till", 0);
+    fleet.run("flow rollback till --undo secret", 0);
     wait_all_serve(fleet, sites);
 }
 

@@ -43,15 +43,15 @@ fn a_dry_run_prints_the_plan_of_the_real_run_and_is_refused_where_that_is() {
 }
 
 #[test]
-fn the_plan_of_a_stopped_instance_says_that_its_canary_does_not_apply() {
+fn a_stopped_instance_with_a_canary_starts_a_new_version_only_by_force() {
     let fleet = start();
     let file = FILE.replace("min_ready", "canary = 'name=w1', min_ready");
     fleet.apply(&file, "", 0);
     fleet.run("flow stop till --wait", 0);
     assert!(!fleet.apply(&file, "--dry-run", 0).contains("does not apply"));
     fleet.write_app("till", SERVICE_SCRIPT, "");
-    for flags in ["--dry-run", ""] {
-        assert_mentions(&fleet.apply(&file, flags, 0), &["the canary does not apply", "on all workers at once"]);
+    for (flags, code) in [("--dry-run", 0), ("", 4), ("--force", 0)] {
+        assert_mentions(&fleet.apply(&file, flags, code), &["the canary does not apply", "on all workers at once"]);
     }
 }
 

@@ -71,10 +71,12 @@ fn version_that_was_rolled_back_returns_only_in_waves_after_a_stop() {
     fleet.wait_rollout("till", "complete");
     fleet.apply(&file, "--no-retry", 1);
     fleet.apply(&format!("{file}where = 'role=worker'"), "--no-retry", 1);
+    assert_mentions(&fleet.apply(&file, "", 4), &["rolled back before", "--force"]);
     assert_eq!(attempts(), 1);
 
     fleet.run("flow stop till --wait", 0);
-    fleet.apply(&file, "", 1);
+    fleet.apply(&file, "", 4);
+    fleet.apply(&file, "--force", 1);
     fleet.wait_rollout("till", "complete");
     assert_eq!(fleet.instance("till")["version"], 1);
     assert!(["till-w1", "till-w2"].iter().any(|task| fleet.starts(task) == ["1", "1"]));

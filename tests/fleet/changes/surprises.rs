@@ -66,14 +66,58 @@ fn first_apply_waits_for_the_min_ready_of_its_command() {
 }
 
 #[test]
-fn second_rollback_warns_that_it_brings_the_change_back() {
+fn change_that_was_rolled_back_returns_only_when_it_is_asked_for() {
     let fleet = Fleet::start(1, "");
     fleet.deploy("till", "");
     fleet.run("flow start till --min-ready 0s --wait", 0);
     fleet.deploy("till", "");
     fleet.run("flow upgrade till", 0);
     assert!(!fleet.run("flow rollback till", 0).contains("rolled back before"));
-    assert_mentions(&fleet.run("flow rollback till --dry-run", 0), &["rolled back before"]);
+    assert_mentions(&fleet.run("flow rollback till --dry-run", 0), &["needs --force", "rolled back before"]);
+    for line in ["flow rollback till", "flow upgrade till", "flow update till --app-version 2"] {
+        assert_mentions(&fleet.run(line, 4), &["rolled back before", "--force"]);
+    }
+    assert_mentions(&fleet.run("flow start till --name other", 4), &["--app-version"]);
+    fleet.run("flow stop till --wait", 0);
+    assert_mentions(&fleet.run("flow start till", 4), &["rolled back before"]);
+    fleet.run("flow start till --app-version 1 --wait", 0);
+    fleet.run("flow upgrade till --to 2", 0);
+    fleet.expect_starts("till-w1", &["1", "2", "1", "1", "2"]);
+}
+
+#[test]
+fn rollback_after_a_put_asks_which_change_is_meant() {
+    let fleet = Fleet::start(1, "");
+    put(&fleet.cli, &["till/db"], "old");
+    fleet.deploy("till", WITH_PASSWORD);
+    fleet.run("flow start till --min-ready 1s --wait", 0);
+    fleet.deploy("till", WITH_PASSWORD);
+    fleet.run("flow upgrade till", 0);
+    assert_mentions(&fleet.run("flow rollback till --undo secret", 4), &["not a new value of a secret"]);
+    put(&fleet.cli, &["till/db", "--wait"], "new");
+    assert_mentions(&fleet.run("flow rollback till", 4), &["till/db", "--undo secret", "--undo version"]);
+    assert!(!fleet.run("flow rollback till --undo version", 0).contains("older value"));
+    fleet.expect_starts("till-w1", &["1 old", "2 old", "2 new", "1 new"]);
+}
+
+#[test]
+fn apply_refuses_a_dangerous_change_before_it_changes_any_instance() {
+    let fleet = Fleet::start(2, "");
+    let file = |extra: &str| {
+        let flow = |name| format!("[flows.{name}]\napp = '{name}'\nrollout.min_ready = '0s'\n");
+        flow("menu") + &flow("till") + extra
+    };
+    let write_apps = |settings| ["menu", "till"].map(|app| fleet.write_app(app, SERVICE_SCRIPT, settings));
+    write_apps("");
+    fleet.apply(&file(""), "", 0);
+    write_apps("");
+    assert_mentions(&fleet.apply(&file("where = 'name=w1'"), "", 4), &["would end", "--canary", "--force"]);
+    assert_mentions(&fleet.apply(&file(""), "--freeze name=w3", 4), &["would spare no task"]);
+    write_apps("data = 'scratch'\n");
+    assert_mentions(&fleet.apply(&file(""), "--force", 4), &["`scratch`", "--purge"]);
+    assert_eq!(fleet.instance("menu")["version"], 1);
+    fleet.apply(&file(""), "--purge", 0);
+    fleet.expect_starts("menu-w2", &["1", "2"]);
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn data_is_deleted_only_by_a_command() {
     assert!(run(&cli, "data list", 0).contains("set aside"));
     run(&cli, "flow stop db --wait", 0);
     run(&cli, "data restore db --all", 0);
-    run(&cli, "flow start db --on one --wait", 0);
+    run(&cli, "flow start db --on one --force --wait", 0);
     wait_files(&cli, &["worker-2:xxx", "(worker-2:x)"]);
 
     run(&cli, "node drain worker-2", 0);

@@ -111,8 +111,11 @@ fn drains_name_the_stranded_flow(single: &SingleNode) {
 fn a_start_names_offline_workers_and_a_bad_version(cli: &Cli, edge: &mut Process) {
     edge.kill();
     wait_nodes(cli, "state=not_connected", 1);
-    for command in [&["flow", "start", "till", "--dry-run"][..], &["flow", "start", "till"], &["flow", "show", "till"]]
-    {
+    assert!(
+        run_expecting(cli, &["flow", "start", "till"], 4).contains("version 2 of till has failed or was rolled back")
+    );
+    let start = ["flow", "start", "till", "--force"];
+    for command in [&["flow", "start", "till", "--dry-run"][..], &start, &["flow", "show", "till"]] {
         let text = run_expecting(cli, command, 0);
         assert!(text.contains("1 not connected: edge") && text.contains("version 2 of till was rolled back"), "{text}");
     }

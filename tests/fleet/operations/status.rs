@@ -99,7 +99,7 @@ fn past_incidents_are_dismissed_within_the_callers_site_and_present_faults_are_n
     assert_eq!([ack(&["rollout_failed", "till"]), ack(&["queue_failed"]), ack(&["queue_failed"])], [0; 3]);
     wait_problems(&cli, &[]);
 
-    assert!(!cli.run(&["flow", "upgrade", "till", "--auto-rollback"]).status.success());
+    assert!(!cli.run(&["flow", "upgrade", "till", "--auto-rollback", "--force"]).status.success());
     wait_status(&cli, |status| {
         problems(status) == ["rollout_failed till"] && problem(status, "rollout_failed")["dismissible"] == true
     });

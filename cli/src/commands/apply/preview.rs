@@ -30,7 +30,7 @@ pub(super) async fn start(client: &Client, entry: &FlowEntry<'_>, request: &Star
     let mut warnings = Vec::from_iter(pending.chain(describe_missing_runtime(&planned, "would skip")));
     let start = plan::assigned_workers(&planned);
     let mut plan = planned.plan.unwrap_or_default();
-    if start.is_empty() {
+    if start.is_empty() && plan.dangers.is_empty() {
         warnings.append(&mut plan.warnings);
         return Ok(Preview { warnings, ..Preview::default() });
     }
@@ -48,8 +48,7 @@ pub(super) async fn update(
     let mut dry_run = UpdateInstance { version: request.version.or(version), dry_run: true, ..request.clone() };
     dry_run.rollout.archive = archive;
     let planned = client.call(instances::UPDATE, [entry.name]).body(&dry_run).await?;
-    let warnings = Vec::from_iter(planned.plan.as_ref().and_then(plan::describe_ended_tasks));
-    Ok(Preview { delays: plan::describe_delays(&planned, &request.rollout), plan: planned.plan, warnings })
+    Ok(Preview { delays: plan::describe_delays(&planned, &request.rollout), plan: planned.plan, warnings: Vec::new() })
 }
 
 /// Plans the stop of an instance.

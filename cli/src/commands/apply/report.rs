@@ -3,6 +3,7 @@
 use crate::common::options;
 use crate::common::plan;
 use crate::output;
+use longshore_api::Danger;
 use longshore_api::instances::{InstancePlan, RolloutOptions, UnsettledReason, Window};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -61,6 +62,10 @@ pub(super) struct WaitingRollout {
 impl Report {
     pub(super) fn warns_of(&self, warning: &String) -> bool {
         self.changes.iter().flat_map(|change| &change.plan).any(|plan| plan.warnings.contains(warning))
+    }
+
+    pub(super) fn dangers(&self) -> Vec<Danger> {
+        self.changes.iter().flat_map(|change| &change.plan).flat_map(|plan| plan.dangers.clone()).collect()
     }
 
     /// Prints each change with its fields and its effect on tasks, then the totals.

@@ -18,10 +18,9 @@ use crate::common::wait::Goal;
 use crate::common::warnings;
 use crate::error::CliError;
 use crate::output::display_text;
-use crate::output::warn;
 use crate::output::{self, format_names};
 use longshore_api::instances::{
-    self, Failover, Instance, Placement, PromoteRollout, Rollout, StartRollout, UpdateInstance, WhenLost,
+    self, Failover, Instance, Placement, PromoteRollout, Rollout, StartRollout, Undo, UpdateInstance, WhenLost,
 };
 use std::time::Instant;
 
@@ -65,7 +64,6 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
     };
     let instance = client.call(instances::UPDATE, [name]).body(&request).await?;
     let mut settings = compare_settings(&before, &instance);
-    warn(instance.plan.as_ref().and_then(plan::describe_ended_tasks).as_deref());
     if args.dry_run {
         if remote.format != output::Format::Json {
             specifications::print_table(&instance)?;
@@ -73,6 +71,10 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
         }
         settings.extend(plan::describe_delays(&instance, &request.rollout));
         return print_dry_run(remote, &instance, &settings);
+    }
+    if let Some(plan) = instance.plan.as_ref().filter(|plan| !plan.end.is_empty()) {
+        let (tasks, workers) = (output::format_count(plan.end.len(), "task"), format_names(&plan.end));
+        output::message(&format!("{}: this update ends {tasks}, on {workers}", display_text(name)));
     }
     for setting in &settings {
         output::message(&format!("{}: {setting}", display_text(name)));
@@ -125,15 +127,10 @@ pub(super) async fn rollback(remote: &Remote, args: &Rollback) -> anyhow::Result
     let client = &remote.api;
     let name = &args.instance.instance;
     let before = client.call(instances::SHOW, [name]).await?;
-    let request = StartRollout { dry_run: args.dry_run, ..options::to_request(&args.waves) };
+    let undo = args.undo.as_deref().map(|what| if what == "secret" { Undo::Secret } else { Undo::Version });
+    let request = StartRollout { undo, dry_run: args.dry_run, ..options::to_request(&args.waves) };
     let instance = client.call(instances::ROLLBACK, [name]).body(&request).await?;
-    let changes = describe_rollback(&before, &instance);
-    if let Some(warning) = describe_older_secrets(&before, &instance) {
-        output::message(&format!("WARNING: {warning}"));
-    }
-    if before.rollback.as_ref().is_some_and(|preview| preview.to.failed && preview.to.number != preview.from.number) {
-        warn(Some(&format!("{name}: this rollback returns to a change that has failed or was rolled back before")));
-    }
+    let changes = describe_rollback(&before, &instance, undo);
     if args.dry_run {
         return print_dry_run(remote, &instance, &changes);
     }
@@ -145,12 +142,16 @@ pub(super) async fn rollback(remote: &Remote, args: &Rollback) -> anyhow::Result
     remote.print(&announce_and_follow(client, instance, rollout, (u64::MAX, &args.waves)).await?, |_| Ok(()))
 }
 
-/// Describes the settings that a rollback changes, and the secrets whose newest value it restores. `after` is the
-/// response to its request.
-fn describe_rollback(before: &Instance, after: &Instance) -> Vec<String> {
+/// Describes the settings that a rollback changes, or the secrets. `after` is the response to its request.
+fn describe_rollback(before: &Instance, after: &Instance, undo: Option<Undo>) -> Vec<String> {
     let mut changes = rollback_specs(before, after).map(|(from, to)| plan::compare_specs(from, to)).unwrap_or_default();
-    for secret in before.rollback.iter().flat_map(|preview| &preview.restored_secrets) {
-        changes.push(format!("secret {}: older value -> newest value", display_text(secret)));
+    if let Some(preview) = before.rollback.as_ref().filter(|_| undo != Some(Undo::Version)) {
+        for secret in &preview.secrets {
+            changes.push(format!("secret {}: newest value -> older value", display_text(secret)));
+        }
+        for secret in &preview.restored_secrets {
+            changes.push(format!("secret {}: older value -> newest value", display_text(secret)));
+        }
     }
     changes
 }
@@ -170,39 +171,11 @@ fn rollback_specs<'a>(
     Some((failed.or(before.base_specification())?, to))
 }
 
-/// Returns a warning if a rollback brings back an older value of a secret.
-fn describe_older_secrets(before: &Instance, after: &Instance) -> Option<String> {
-    let name = display_text(&after.instance);
-    let planned = after.plan.iter().flat_map(|plan| &plan.secrets).filter(|secret| secret.older);
-    let mut secrets: Vec<String> = planned.map(|secret| secret.secret.clone()).collect();
-    if secrets.is_empty() {
-        secrets.extend(before.rollback.iter().flat_map(|preview| preview.secrets.clone()));
-    }
-    if secrets.is_empty() {
-        // Releases before 0.5 send no plan, but their specifications record when the values were read.
-        let (from, to) = rollback_specs(before, after).filter(|_| after.plan.is_none())?;
-        return (to.secrets < from.secrets)
-            .then(|| format!("this rollback returns {name} to OLDER VALUES of the secrets that were changed last"));
-    }
-    let mut warning =
-        format!("this rollback returns {name} to an OLDER VALUE of the secret {}", format_names(&secrets));
-    if describe_rollback(before, after).is_empty() {
-        warning += &format!(
-            ", and keeps version {} (to change the version, use `longshore flow upgrade {name} --to N`)",
-            after.version
-        );
-    }
-    Some(format!(
-        "{warning}. If that value has leaked, run `longshore secret put {} --revoke`",
-        display_text(&secrets[0])
-    ))
-}
-
 /// Runs `longshore flow promote`: continues a rollout that has paused after updating its first tasks (the canary).
 pub(super) async fn promote(remote: &Remote, args: &Promote) -> anyhow::Result<()> {
     let client = &remote.api;
     let name = &args.instance.instance;
-    let request = PromoteRollout { force: args.force, dry_run: args.dry_run };
+    let request = PromoteRollout { force: args.consents.force, dry_run: args.dry_run };
     let mut instance = client.call(instances::PROMOTE, [name]).body(&request).await?;
     let rollout = StartRollout { now: args.now, canary: Some(String::new()), ..StartRollout::default() };
     if args.dry_run {

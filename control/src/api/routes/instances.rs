@@ -46,6 +46,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 /// Starts an instance of a flow. With `dry_run`, only returns the instance that would result.
 async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<Instance>>, Problem> {
+    let consents = input.consents();
     let StartFlow {
         instance,
         version,
@@ -66,9 +67,13 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
     } = input.body;
     let [app, flow] = input.path;
     let instance = instance.unwrap_or_else(|| default_name(&app, &flow));
+    let given = defaults::Given {
+        version: version.is_some() || archive.is_some(),
+        on: on.is_some(),
+        selector: selector.is_some(),
+    };
     let target = archive::Target { app: &app, version, archive, dry_run };
     let (state, version) = target.resolve(api.read(Consistency::Linearizable).await?)?;
-    let given = defaults::Given { on: on.is_some(), selector: selector.is_some() };
     let spec = InstanceSpec {
         instance: instance.clone(),
         app,
@@ -86,32 +91,32 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         window: window.map(|window| options::parse_window(window, None)).transpose()?,
         ..on.map(parse_placement).transpose()?.unwrap_or_default()
     };
-    let mut warnings = defaults::check(&state, &spec, given)?;
+    let mut plan = defaults::check(&state, &spec, given)?;
     if dry_run {
         mark_audited();
         state.check_command(&Command::StartInstance(spec.clone()))?;
         let before = state;
         let state = before.dry_run_start(&spec, now_ms())?;
         let planned = state.flows().instances().find(&instance)?;
-        warnings.extend(state.flows().min_ready_warning(None, planned, &[]));
-        warnings.extend(defaults::describe_start(&before, &state, &spec));
+        plan.warnings.extend(state.flows().min_ready_warning(None, planned, &[]));
+        plan.warnings.extend(defaults::describe_start(&before, &state, &spec));
         let described = Instance { dry_run: true, ..views::instances::instance(&api, &state, planned) };
-        return Ok(Reply::json(&with_warnings(described, warnings)).status(StatusCode::OK));
+        return Ok(Reply::json(&with_plan(described, plan)).status(StatusCode::OK));
     }
+    consents.check(plan.dangers.clone())?;
     let described = commit_and_describe(&api, &instance, Command::StartInstance(spec.clone())).await?;
-    warnings.extend(defaults::describe_start(&state, &api.group.state(), &spec));
-    Ok(Reply::json(&with_warnings(described, warnings)))
+    plan.warnings.extend(defaults::describe_start(&state, &api.group.state(), &spec));
+    Ok(Reply::json(&with_plan(described, plan)))
 }
 
-/// A new instance has a plan only if there is a warning.
-fn with_warnings(instance: Instance, warnings: Vec<String>) -> Instance {
+/// A new instance has a plan only if there is a warning or a danger.
+fn with_plan(instance: Instance, plan: instances::InstancePlan) -> Instance {
     let assigned = instance.tasks.iter().filter(|task| task.assigned);
-    let plan = (!warnings.is_empty()).then(|| instances::InstancePlan {
+    let plan = (!plan.warnings.is_empty() || !plan.dangers.is_empty()).then(|| instances::InstancePlan {
         instance: instance.instance.clone(),
         to_version: instance.version,
         start: assigned.filter_map(|task| task.node_name.clone()).collect(),
-        warnings,
-        ..instances::InstancePlan::default()
+        ..plan
     });
     Instance { plan, ..instance }
 }

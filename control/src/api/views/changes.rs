@@ -67,6 +67,7 @@ pub(crate) fn sorted_names(state: &State, nodes: impl IntoIterator<Item = NodeId
 pub(crate) fn describe_danger(danger: Danger) -> longshore_api::Danger {
     match danger {
         Danger::EmptyStart(text) => longshore_api::Danger::new(Consent::Empty, text),
+        Danger::Deletion(text) => longshore_api::Danger::new(Consent::Purge, text),
         Danger::Other(text) => longshore_api::Danger::new(Consent::Force, text),
     }
 }

@@ -208,7 +208,8 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, subject:
         let advice = if is_latest && state.flows().has_unfinished_labels(instance) {
             "Correct the label with `longshore node label`, or fix the cause and set it again".to_owned()
         } else if is_latest {
-            format!("Fix the cause and repeat the change, or run `longshore flow rollback {name}`")
+            let undo = if instance.rolls_back_secrets() { " --undo secret" } else { "" };
+            format!("Fix the cause and repeat the change, or run `longshore flow rollback {name}{undo}`")
         } else {
             // A rollback would undo the later change.
             "Fix the cause and repeat the change".to_owned()

@@ -401,6 +401,10 @@ pub struct RolloutOverrides {
     /// Replaces `Instance::change_freeze`. An empty text removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub freeze: Option<String>,
+    /// Makes an upgrade the rollback of the last specification, even if secrets or labels have changed since. Only the
+    /// planner reads it, and the log has the resulting steps.
+    #[serde(skip)]
+    pub undoes_spec: bool,
 }
 
 impl RolloutOverrides {

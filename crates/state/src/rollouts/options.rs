@@ -6,7 +6,6 @@ use crate::flows::options::{Canary, RolloutDefaults, UpgradeOptions, UpgradeTarg
 use crate::flows::record::Instance;
 use crate::flows::rollout::{Rollout, TargetPlacement};
 use crate::nodes::selector::Selector;
-use longshore_wire::data::DataPolicy;
 use longshore_wire::{Code, Failure};
 
 /// The command for which options are resolved.
@@ -100,7 +99,7 @@ pub(super) fn resolve_canary(
     Err(Failure::new(Code::Conflict, refusal))
 }
 
-/// Warns of the stored options that do not apply to the rollouts which an instance has started since `before`.
+/// Warns of the stored options that do not apply to a change of placement which an instance has started since `before`.
 pub(crate) fn unused_options(flows: &Flows, before: &Instance, after: &Instance) -> Vec<String> {
     let stored = &after.rollout_defaults;
     let is_new = |rollout: &&Rollout| rollout.revision > before.spec_revision() && !rollout.is_rollback;
@@ -116,33 +115,8 @@ pub(crate) fn unused_options(flows: &Flows, before: &Instance, after: &Instance)
             };
         unused.push((after.window.is_some() && !rollout.now, "a maintenance window", exception));
     }
-    if after.running_secret_rollout().is_some_and(|secrets| is_new(&&secrets.rollout)) {
-        let exception = "changes of secrets and labels do not use it";
-        unused.push((stored.auto_rollback == Some(true), "automatic rollback", exception));
-        unused.push((stored.canary.is_some(), "a canary", exception));
-        unused.push((after.window.is_some(), "a maintenance window", exception));
-    }
     let unused = unused.into_iter().filter(|(is_stored, ..)| *is_stored);
     unused.map(|(_, option, exception)| format!("'{}' has {option}, but {exception}", after.name)).collect()
-}
-
-/// Warns of the protections that the rollout which an instance has started since `before` does not give.
-pub(crate) fn missing_protections(flows: &Flows, before: &Instance, after: &Instance) -> Vec<String> {
-    let is_new = |rollout: &&Rollout| rollout.revision > before.spec_revision() && !rollout.is_rollback;
-    let Some(rollout) = after.rollout.as_ref().filter(is_new) else { return Vec::new() };
-    let Some((_, flow)) = flows.apps.flow_of(after, rollout.to) else { return Vec::new() };
-    let (name, version) = (&after.name, rollout.to);
-    let mut warnings = Vec::new();
-    if flow.data == DataPolicy::Scratch && flows.apps.data_policy(before) != DataPolicy::Scratch {
-        warnings
-            .push(format!("version {version} makes the data of '{name}' `scratch`, which is deleted without a copy"));
-    }
-    if flow.settings.schedule.is_some() && (rollout.options.auto_rollback || rollout.canary.is_some()) {
-        warnings.push(format!(
-            "the scheduled tasks of '{name}' pass without a run; try one on a canary with `longshore flow run`"
-        ));
-    }
-    warnings
 }
 
 /// Warns of each selector in `freeze` or `canary` that matches no worker. A stored label, such as `frozen`, normally

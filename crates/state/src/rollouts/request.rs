@@ -43,9 +43,9 @@ pub(super) fn upgrade(
     options: UpgradeOptions,
     overrides: &RolloutOverrides,
 ) -> Result<(), Failure> {
-    if target == UpgradeTarget::Previous {
+    if target == UpgradeTarget::Previous || overrides.undoes_spec {
         set_freeze(builder, overrides, false)?;
-        return roll_back(builder, UpgradeOptions { auto_rollback: false, ..options });
+        return roll_back(builder, target, UpgradeOptions { auto_rollback: false, ..options });
     }
     let instance = builder.instance();
     let version = builder.state.flows.apps.resolve_version(&instance, target).unwrap_or(instance.version);
@@ -95,7 +95,7 @@ pub(super) fn update(builder: &mut PlanBuilder, update: &Update) -> Result<(), F
         canary: overrides.canary.clone().filter(|_| !only_stores_canary),
         // A selector that the command stores must end when it is no longer stored.
         freeze: overrides.freeze.clone().filter(|given| Some(given) != defaults.freeze.as_ref()),
-        now: overrides.now,
+        ..overrides.clone()
     };
     // The options of a command that only stores them, or only sets the window, start no rollout.
     let continues_rollout = update.rollout_defaults.is_none() && instance.running_rollout().is_some();
@@ -197,15 +197,16 @@ pub(super) fn canary_problem(flows: &Flows, instance: &Instance, rollout: &Rollo
     lack_of_proof
 }
 
-fn roll_back(builder: &mut PlanBuilder, options: UpgradeOptions) -> Result<(), Failure> {
+fn roll_back(builder: &mut PlanBuilder, target: UpgradeTarget, options: UpgradeOptions) -> Result<(), Failure> {
     let instance = builder.instance();
     let name = &instance.name;
-    if builder.state.flows.has_unfinished_labels(&instance) {
+    let may_concern_values = target == UpgradeTarget::Previous;
+    if may_concern_values && builder.state.flows.has_unfinished_labels(&instance) {
         return Err(conflict(format!(
-            "cannot roll back '{name}': its last change is a label; set that back with `longshore node label`, or run `longshore flow upgrade {name} --to VERSION` for an earlier version"
+            "cannot roll back '{name}': its last change is a label; set that back with `longshore node label`, or add `--undo version`"
         )));
     }
-    if instance.rolls_back_secrets() {
+    if may_concern_values && instance.rolls_back_secrets() {
         return builder.push(Step::BeginSecretRollback(options));
     }
     let advice = format!("choose one with `longshore flow upgrade {name} --to VERSION`");

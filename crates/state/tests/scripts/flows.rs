@@ -49,6 +49,7 @@ fn overrides(line: &Line) -> RolloutOverrides {
         canary: line.options.get("canary").map(|text| text.parse().unwrap()),
         now: line.option("now") == "yes",
         freeze: line.options.get("freeze").cloned(),
+        undoes_spec: false,
     }
 }
 

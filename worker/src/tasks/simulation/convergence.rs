@@ -404,7 +404,7 @@ fn upgrade(operator: &mut Operator, instance: &str, version: u32) {
     if running(operator).is_some_and(|it| it.awaits_promotion()) {
         operator.promote(instance, true);
     }
-    let overrides = RolloutOverrides { canary: Some(Canary::Off), now: true, freeze: None };
+    let overrides = RolloutOverrides { canary: Some(Canary::Off), now: true, ..RolloutOverrides::default() };
     let instance = instance.to_owned();
     if operator.roll_out(Command::Upgrade { instance: instance.clone(), to, options, overrides: overrides.clone() }) {
         return;

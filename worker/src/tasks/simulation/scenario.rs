@@ -201,7 +201,7 @@ fn random_overrides(World { random, sites, .. }: &mut World) -> RolloutOverrides
         _ => None,
     };
     let freeze = random.one_in(12).then(|| format!("{SITE_LABEL}={}", random.index(sites.len())));
-    RolloutOverrides { canary, now: random.one_in(6), freeze }
+    RolloutOverrides { canary, now: random.one_in(6), freeze, undoes_spec: false }
 }
 
 /// Upgrades an instance with random rollout options. Sometimes the whole fleet is cut off during its waves.

@@ -1,5 +1,9 @@
-//! Keeps the start of a stopped instance from moving it away from its data, or dropping its protections, unnoticed.
+//! Keeps the start of a stopped instance from moving it away from its data, or dropping its protections, unasked.
 
+use crate::api::views::changes::describe_danger;
+use crate::clock::now_ms;
+use longshore_api::instances::InstancePlan;
+use longshore_api::{Consent, Danger};
 use longshore_state::{
     Canary, DesiredInstanceState, Distribution, Instance, InstanceSpec, Node, RolloutDefaults, RolloutState, Selector,
     State, unmatched_selectors,
@@ -8,27 +12,54 @@ use longshore_wire::data::DataPolicy;
 use longshore_wire::level::GATE;
 use longshore_wire::{Code, Failure};
 
-/// The parts of the placement that a request has set.
+/// The parts of the specification that a request has set.
 #[derive(Clone, Copy)]
 pub(super) struct Given {
+    pub(super) version: bool,
     pub(super) on: bool,
     pub(super) selector: bool,
 }
 
-/// Returns warnings about what the instance loses of the time before it was stopped.
+/// Returns the warnings and the dangers of a start, which mostly concern the time before the instance was stopped.
 ///
 /// # Errors
 /// If its data is pinned, and the default of `on` would start it on a worker without that data.
-pub(super) fn check(state: &State, spec: &InstanceSpec, given: Given) -> Result<Vec<String>, Failure> {
+pub(super) fn check(state: &State, spec: &InstanceSpec, given: Given) -> Result<InstancePlan, Failure> {
     let stopped =
         state.flows().instances().get(&spec.instance).filter(|it| {
             it.desired_state == DesiredInstanceState::Stopped && it.app == spec.app && it.flow == spec.flow
         });
-    let Some(stopped) = stopped else { return Ok(Vec::new()) };
-    Ok(check_placement(state, stopped, spec, given)?
-        .into_iter()
-        .chain(lost_protections(state, stopped, spec))
-        .collect())
+    let force = |text| Danger::new(Consent::Force, text);
+    let Some(stopped) = stopped else {
+        let dangers = Vec::from_iter(suspect_version(state, spec, given).map(force));
+        return Ok(InstancePlan { dangers, ..InstancePlan::default() });
+    };
+    let mut warnings = Vec::from_iter(lost_protections(state, stopped, spec));
+    let mut dangers = Vec::new();
+    match check_placement(state, stopped, spec, given)? {
+        Some(text) if reaches_more_workers(state, stopped, spec, given)? => dangers.push(force(text)),
+        text => warnings.extend(text),
+    }
+    // The commit reports why a start is invalid.
+    if let Ok(after) = state.dry_run_start(spec, now_ms()) {
+        let started = after.flows().instances().find(&spec.instance)?;
+        let of_change = after.flows().data_dangers(stopped, started).into_iter();
+        dangers.extend(of_change.chain(after.flows().retry_danger(stopped, started)).map(describe_danger));
+        dangers.extend(unused_canary(stopped, started, spec).map(force));
+        if started.rollout.is_none() && started.version != stopped.version {
+            dangers.extend(suspect_version(state, spec, given).map(force));
+        }
+    }
+    Ok(InstancePlan { warnings, dangers, ..InstancePlan::default() })
+}
+
+/// A start without a rollout has no waves that would stop a version which has failed before.
+fn suspect_version(state: &State, spec: &InstanceSpec, given: Given) -> Option<String> {
+    let newest = state.flows().apps().get(&spec.app)?.newest()?;
+    (newest.warning.is_some() && !given.version).then(|| {
+        let (app, version) = (&spec.app, newest.version);
+        format!("version {version} of {app} has failed or was rolled back; choose a version with `--app-version N`")
+    })
 }
 
 /// Returns warnings about an instance that has just been started.
@@ -49,9 +80,6 @@ pub(super) fn describe_start(before: &State, after: &State, spec: &InstanceSpec)
             "'{name}' has tried this change before, so each worker starts with what it ran, and the rollout of version {} continues from there",
             rollout.to
         ));
-    } else {
-        warnings
-            .extend(before.flows().instances().get(name).and_then(|stopped| unused_canary(stopped, instance, spec)));
     }
     warnings
 }
@@ -61,9 +89,10 @@ fn unused_canary(stopped: &Instance, started: &Instance, spec: &InstanceSpec) ->
     let given = spec.flags.as_ref().and_then(|flags| flags.overrides.canary.as_ref());
     given.or(started.rollout_defaults.canary.as_ref()).filter(|canary| **canary != Canary::Off)?;
     let (name, version) = (&started.name, started.version);
-    ((stopped.version, &stopped.args) != (version, &started.args)).then(|| {
+    // The start of a change that was tried before continues its rollout.
+    (started.rollout.is_none() && (stopped.version, &stopped.args) != (version, &started.args)).then(|| {
         format!(
-            "the canary does not apply, because '{name}' is stopped: version {version} starts on all workers at once. To try it on some first, start '{name}' as it was, and then change it"
+            "the canary does not apply, because '{name}' is stopped: version {version} would start on all workers at once. To try it on some first, start '{name}' as it was, and then change it"
         )
     })
 }
@@ -84,6 +113,14 @@ fn lost_protections(state: &State, stopped: &Instance, spec: &InstanceSpec) -> O
     ];
     let losses: Vec<String> = losses.into_iter().flatten().collect();
     (!losses.is_empty()).then(|| format!("'{}' was stopped, and starts anew: {}", stopped.name, losses.join("; ")))
+}
+
+/// Whether the defaults of a start may put a task where the stopped instance had none.
+fn reaches_more_workers(state: &State, stopped: &Instance, spec: &InstanceSpec, given: Given) -> Result<bool, Failure> {
+    let (old, new) = (Selector::parse_for_flow(&stopped.selector)?, Selector::parse_for_flow(&spec.selector)?);
+    let workers = Vec::from_iter(state.nodes().workers().filter(|node| new.matches(node, node.state)));
+    let drops_count = !given.on && stopped.on != Distribution::All && workers.len() > 1;
+    Ok(drops_count || (!given.selector && workers.iter().any(|node| !old.matches(node, node.state))))
 }
 
 fn check_placement(
@@ -123,5 +160,5 @@ fn check_placement(
         );
         return Err(Failure::new(Code::Conflict, message));
     }
-    Ok(Some(format!("the placement of '{name}' changes; before it was stopped, it had `{flags}`")))
+    Ok(Some(format!("the placement of '{name}' changes; to start it as before, use `{flags}`")))
 }

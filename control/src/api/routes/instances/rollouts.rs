@@ -8,14 +8,15 @@ use crate::api::views::instances::options;
 use crate::api::views::read::parse_selector;
 use crate::api::{Api, Context, views};
 use crate::consensus::audit::mark_audited;
-use longshore_api::instances::{self as api, InstancePlan, PromoteRollout, StartRollout, UpdateInstance};
-use longshore_api::{Consents, Consistency};
+use longshore_api::instances::{self as api, InstancePlan, PromoteRollout, StartRollout, Undo, UpdateInstance};
+use longshore_api::{Consent, Consents, Consistency, Danger};
 use longshore_http::{Input, Problem};
 use longshore_state::{
-    ChangeKind, Command, Instance, Rollout, RolloutDefaults, RolloutState, State, Update, UpgradeTarget, WindowChange,
-    resolve_options,
+    ChangeKind, Command, Instance, Rollout, RolloutDefaults, RolloutState, SecretRolloutKind, State, Update,
+    UpgradeTarget, WindowChange, resolve_options,
 };
 use longshore_wire::level::SAFE_CHANGES;
+use longshore_wire::{Code, Failure};
 
 /// Starts a rollout to the requested app version, by default the newest.
 pub(super) async fn upgrade(api: Api, input: Input<1, (), StartRollout>) -> Result<api::Instance, Problem> {
@@ -48,11 +49,11 @@ pub(super) async fn rollback(api: Api, input: Input<1, (), StartRollout>) -> Res
 
 /// Continues a rollout that has changed its first tasks (the canaries) and waits for an operator's approval.
 pub(super) async fn promote(api: Api, input: Input<1, (), PromoteRollout>) -> Result<api::Instance, Problem> {
-    let consents = input.consents();
+    let consents = input.consents().with(Consent::Force, input.body.force);
     let Input { path: [name], body: PromoteRollout { force, dry_run }, .. } = input;
     let state = api.read(Consistency::Linearizable).await?;
     let command = Command::Promote { instance: name.clone(), force };
-    if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command, consents).await }
+    carry_out(&api, &state, Change { name: &name, command, dry_run, consents, danger: None }).await
 }
 
 /// Changes an instance's specification and rolls out the change.
@@ -62,6 +63,9 @@ pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Res
     if request.rollout.to.is_some() {
         return Err(Problem::invalid("rollout.to: not allowed in an update; use `version` instead"));
     }
+    if request.rollout.undo.is_some() {
+        return Err(Problem::invalid("rollout.undo: allowed only in a rollback"));
+    }
     let dry_run = request.dry_run || request.rollout.dry_run;
     let state = api.read(Consistency::Linearizable).await?;
     let app = state.flows().instances().find(&name)?.app.clone();
@@ -69,7 +73,7 @@ pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Res
     let (state, version) = target.resolve(state)?;
     request.version = version;
     let command = Command::Update(Box::new(parse_update(&state, state.flows().instances().find(&name)?, request)?));
-    if dry_run { simulate(&api, &state, &name, &command) } else { commit(&api, &state, &name, command, consents).await }
+    carry_out(&api, &state, Change { name: &name, command, dry_run, consents, danger: None }).await
 }
 
 /// Validates a request to change an instance, and converts it to the `Update` that is committed.
@@ -128,17 +132,55 @@ async fn start_rollout(
     let target = Target { app: &app, version: request.to, archive: request.archive.take(), dry_run: request.dry_run };
     let (state, version) = target.resolve(state)?;
     let instance = state.flows().instances().find(name)?;
-    let to = version.map_or(to, UpgradeTarget::Version);
+    let target = version.map_or(to, UpgradeTarget::Version);
+    let (to, danger) = resolve_undo(instance, target, request.undo)?;
     let command = Command::Upgrade {
         instance: name.to_owned(),
         to,
-        options: resolve_options(state.flows(), instance, ChangeKind::Upgrade(to), &options::parse_given(&request)?),
+        options: resolve_options(
+            state.flows(),
+            instance,
+            ChangeKind::Upgrade(target),
+            &options::parse_given(&request)?,
+        ),
         overrides: options::parse_overrides(&request, &state)?,
     };
-    if request.dry_run {
-        simulate(api, &state, name, &command)
-    } else {
-        commit(api, &state, name, command, consents).await
+    carry_out(api, &state, Change { name, command, dry_run: request.dry_run, consents, danger }).await
+}
+
+/// Decides whether a rollback concerns the specification or a secret. Returns the target, and the danger of that choice.
+fn resolve_undo(
+    instance: &Instance,
+    to: UpgradeTarget,
+    undo: Option<Undo>,
+) -> Result<(UpgradeTarget, Option<Danger>), Problem> {
+    let name = &instance.name;
+    let last = instance.secret_rollout.as_ref().filter(|_| instance.rolls_back_secrets());
+    match (to, undo, last.map(|last| last.last_of_secrets())) {
+        (UpgradeTarget::Previous, Some(Undo::Version), _) => {
+            // `Previous` may mean the secret, so the audit event gets the version by its number.
+            let spec = instance.specification(instance.rollback_spec().unwrap_or(instance.spec()));
+            Ok((UpgradeTarget::Version(spec.version), None))
+        }
+        (UpgradeTarget::Previous, Some(Undo::Secret), None) => {
+            let message = format!(
+                "the last change of '{name}' is not a new value of a secret; run `longshore secret put` with the value that you want"
+            );
+            Err(Failure::new(Code::Conflict, message).into())
+        }
+        (UpgradeTarget::Previous, None | Some(Undo::Secret), Some(last)) => {
+            let secrets = Vec::from_iter(last.secrets.iter().map(String::as_str)).join(", ");
+            let text = if last.kind == SecretRolloutKind::Rollback && last.rollout.state == RolloutState::Complete {
+                Some(format!(
+                    "'{name}' would return to the value of {secrets} that was rolled back before; to undo its version instead, add `--undo version`"
+                ))
+            } else {
+                undo.is_none().then(|| format!("'{name}' would return to an older value of {secrets}, and keep version {}; say which change you mean with `--undo secret` or `--undo version`", instance.version))
+            };
+            Ok((to, text.map(|text| Danger::new(Consent::Force, text))))
+        }
+        (_, None, _) => Ok((to, None)),
+        (_, Some(_), _) => Err(Problem::invalid("undo: expected `version` or `secret`, in a rollback without `to`")),
     }
 }
 
@@ -147,27 +189,32 @@ fn running_rollout(instance: &Instance) -> Option<&Rollout> {
     instance.rollout.as_ref().filter(|rollout| rollout.state == RolloutState::Running)
 }
 
-/// Returns the instance as it would be right after the command, with the command's plan.
-fn simulate(api: &Context, state: &State, name: &str, command: &Command) -> Result<api::Instance, Problem> {
-    mark_audited();
-    let (after, plan) = plan_for(state, name, command)?;
-    let described = views::instances::instance(api, &after, after.flows().instances().find(name)?);
-    Ok(api::Instance { dry_run: true, plan: Some(plan), ..described })
+/// A command that changes the instance `name`, with what its request says about it.
+struct Change<'a> {
+    name: &'a str,
+    command: Command,
+    dry_run: bool,
+    consents: Consents,
+    /// A danger that the command does not show, because it comes from what the request leaves open.
+    danger: Option<Danger>,
 }
 
-/// Commits the command, and returns the instance with the command's plan.
-async fn commit(
-    api: &Context,
-    state: &State,
-    name: &str,
-    command: Command,
-    consents: Consents,
-) -> Result<api::Instance, Problem> {
-    // The commit reports the error of an invalid command.
-    let plan = plan_for(state, name, &command).ok().map(|(_, plan)| plan);
-    consents.check(plan.iter().flat_map(|plan| plan.dangers.iter().cloned()))?;
+/// Plans a command, and commits it if the request accepts the plan's dangers. Returns the instance with that plan. A
+/// dry run returns the instance as it would be right after the command.
+async fn carry_out(api: &Context, state: &State, change: Change<'_>) -> Result<api::Instance, Problem> {
+    let Change { name, command, dry_run, consents, danger } = change;
+    if dry_run {
+        mark_audited();
+    }
+    let (after, mut plan) = plan_for(state, name, &command)?;
+    plan.dangers.extend(danger);
+    if dry_run {
+        let described = views::instances::instance(api, &after, after.flows().instances().find(name)?);
+        return Ok(api::Instance { dry_run, plan: Some(plan), ..described });
+    }
+    consents.check(plan.dangers.clone())?;
     changes::commit(api, &command).await?;
-    Ok(api::Instance { plan, ..describe_after_commit(api, name).await? })
+    Ok(api::Instance { plan: Some(plan), ..describe_after_commit(api, name).await? })
 }
 
 /// Simulates a command. Returns the state after it, and its effect on the instance `name`.

@@ -32,9 +32,13 @@ pub(crate) fn parse_overrides(request: &StartRollout, state: &State) -> Result<R
     let freeze = request.freeze.as_deref().map(|text| parse_freeze(text, state)).transpose()?;
     if state.level() < SAFE_CHANGES {
         // There are no canaries or windows yet, so a request to skip them must not require the higher level.
-        return Ok(RolloutOverrides { canary: canary.filter(|canary| *canary != Canary::Off), now: false, freeze });
+        return Ok(RolloutOverrides {
+            canary: canary.filter(|canary| *canary != Canary::Off),
+            freeze,
+            ..RolloutOverrides::default()
+        });
     }
-    Ok(RolloutOverrides { canary, now: request.now, freeze })
+    Ok(RolloutOverrides { canary, now: request.now, freeze, undoes_spec: request.undo == Some(api::Undo::Version) })
 }
 
 /// Returns `None` for a start that asks for nothing, which then needs no feature level.
