@@ -72,6 +72,8 @@ responses! {
         pub note: Option<String>,
         /// The version's `mounts`, as JSON.
         pub mounts: Option<String>,
+        /// The version's `origins`, separated by commas. They need feature level 14.
+        pub origins: Option<String>,
     }
 
     /// Where a version came from.
@@ -347,6 +349,9 @@ responses! {
         /// The version's commit and note, if it has either.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub source: Option<VersionSource>,
+        /// Hashes of the directory and the repository from which the version was packed.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub origins: Vec<String>,
         /// For each Compose flow, the SHA-256 of the file of each built or packed image, by service.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub images: BTreeMap<String, BTreeMap<String, String>>,

@@ -45,6 +45,8 @@ requests! {
         pub note: Option<String>,
         /// As for `PUT /v1/apps`.
         pub mounts: Option<String>,
+        /// As for `PUT /v1/apps`.
+        pub origins: Option<String>,
     }
 }
 
@@ -79,7 +81,7 @@ responses! {
 }
 
 impl From<DeployQuery> for SendQuery {
-    fn from(DeployQuery { commit, dirty, note, mounts }: DeployQuery) -> Self {
-        Self { commit, dirty, note, mounts, ..Self::default() }
+    fn from(DeployQuery { commit, dirty, note, mounts, origins }: DeployQuery) -> Self {
+        Self { commit, dirty, note, mounts, origins, ..Self::default() }
     }
 }

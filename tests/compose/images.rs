@@ -58,7 +58,11 @@ fn each_version_keeps_its_image_and_only_pulled_images_are_removed() {
     push(&fleet.engine, "second");
     fleet.cli.text(&["task", "restart", &task]);
     fleet.wait_log("v1 first 2");
-    assert_applied(fleet.apply(&[("compose.yaml", &project(2))], &["--pull"]), true, &[]);
+    assert_applied(
+        fleet.apply(&[("compose.yaml", &project(2))], &["--pull"]),
+        true,
+        &["changes the image of job, web"],
+    );
     fleet.wait_log("v2 second 3");
     fleet.cli.text(&["flow", "rollback", "stack", "--detach"]);
     fleet.wait_log("v1 first 4");

@@ -2,6 +2,7 @@
 
 mod archive;
 mod difference;
+mod origin;
 
 pub(crate) use archive::AppArchive;
 

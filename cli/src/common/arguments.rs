@@ -33,7 +33,7 @@ pub(crate) async fn resolve(
                 "note: --arg {display_name} is passed as text, because as a number it would become {number}"
             ));
         }
-        warn(default.and_then(|default| describe_mistyped(name, &value, default)).as_deref());
+        warn(check_type(&display_name, &value, default.unwrap_or(&Value::Null)).map_err(CliError::usage)?.as_deref());
         if resolved.insert(name.clone(), to_raw_value(&value)?).is_some() {
             return Err(CliError::usage("--arg: the same key is specified more than once").into());
         }
@@ -41,16 +41,17 @@ pub(crate) async fn resolve(
     Ok(resolved)
 }
 
-/// Returns a warning if an argument whose default is a number or a boolean gets text.
-pub(crate) fn describe_mistyped(name: &str, value: &Value, default: &Value) -> Option<String> {
-    let consequence = match (value, default) {
-        (Value::String(_), Value::Number(_)) => "a number; workers before 0.5.0 compare and multiply it as text",
-        (Value::String(_), Value::Bool(_)) => {
-            "a boolean; write true or false, because `{% if %}` takes any text as true"
+/// Fails for text in place of a boolean, because `{% if %}` takes any text as true. Returns a warning for text in place
+/// of a number.
+pub(crate) fn check_type(name: &str, value: &Value, default: &Value) -> Result<Option<String>, String> {
+    let mismatch = format!("the argument {name} is passed as the text {value}, but its default is");
+    match (value, default) {
+        (Value::String(_), Value::Bool(_)) => Err(format!("{mismatch} a boolean; write true or false, without quotes")),
+        (Value::String(_), Value::Number(_)) => {
+            Ok(Some(format!("{mismatch} a number; workers before 0.5.0 compare and multiply it as text")))
         }
-        _ => return None,
-    };
-    Some(format!("the argument {name} is passed as the text {value}, but its default is {consequence}"))
+        _ => Ok(None),
+    }
 }
 
 /// Returns the flow's default arguments. Falls back to the newest version's, the only ones that release 0.1.0 reports.
@@ -65,10 +66,10 @@ mod tests {
     use longshore_api::apps::{AppVersion, Flow};
 
     #[test]
-    fn text_for_a_number_or_boolean_gets_a_warning() {
-        let warning = |value: Value, default: Value| describe_mistyped("x", &value, &default);
+    fn text_is_refused_for_a_boolean_and_gets_a_warning_for_a_number() {
+        let warning = |value: Value, default: Value| check_type("x", &value, &default).unwrap();
         assert!(warning("8GB".into(), 4.into()).unwrap().contains("the text \"8GB\", but its default is a number"));
-        assert!(warning("False".into(), true.into()).unwrap().contains("write true or false"));
+        assert!(check_type("x", &"False".into(), &true.into()).unwrap_err().contains("write true or false"));
         assert_eq!(warning(8.into(), 4.into()).or_else(|| warning("a".into(), Value::Null)), None);
     }
 

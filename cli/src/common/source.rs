@@ -3,25 +3,25 @@
 use crate::output::warn;
 use longshore_api::apps::{DeployQuery, VersionSource};
 use longshore_api::{Client, cluster};
-use longshore_wire::level::ADOPTION;
+use longshore_wire::level::{ADOPTION, SAFE_DEFAULTS};
 use longshore_wire::version::{MAX_MOUNTS_BYTES, VersionDetails, describe_source};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// Returns the commit of an app's directory, if git tracks that. Call this before the build changes it. Blocks.
 pub(crate) fn read_commit(dir: &Path) -> VersionDetails {
-    let git = |args: &[&str]| {
-        let output =
-            Command::new("git").arg("--no-optional-locks").args(args).current_dir(dir).stdin(Stdio::null()).output();
-        output
-            .ok()
-            .filter(|output| output.status.success())
-            .map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-    };
+    let git = |args: &[&str]| git(dir, args);
     let commit = git(&["ls-files", "--error-unmatch", "."]).and_then(|_| git(&["rev-parse", "--verify", "HEAD"]));
     let status = || git(&["status", "--porcelain", "--untracked-files=normal", "."]);
     let dirty = commit.is_some() && status().is_none_or(|changes| !changes.is_empty());
     VersionDetails { commit, dirty, ..VersionDetails::default() }
+}
+
+/// Returns git's trimmed output, or `None` if it fails or is not installed. Blocks.
+pub(crate) fn git(dir: &Path, args: &[&str]) -> Option<String> {
+    let mut git = Command::new("git");
+    let output = git.arg("--no-optional-locks").args(args).current_dir(dir).stdin(Stdio::null()).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// Builds the query of a deployment. It is empty for a cluster that cannot store the details.
@@ -29,13 +29,15 @@ pub(crate) async fn to_query(client: &Client, details: VersionDetails) -> anyhow
     if details == VersionDetails::default() {
         return Ok(DeployQuery::default());
     }
-    let VersionDetails { commit, dirty, note, mounts, images: _, sites: _, file_labels: _, pins: _ } = details;
-    if client.call(cluster::STATUS, []).await?.feature_level < ADOPTION {
+    let VersionDetails { commit, dirty, note, mounts, origins, images: _, sites: _, file_labels: _, pins: _ } = details;
+    let level = client.call(cluster::STATUS, []).await?.feature_level;
+    if level < ADOPTION {
         warn(note.map(|_| format!("the note is not stored, because that needs feature level {ADOPTION}")).as_deref());
         return Ok(DeployQuery::default());
     }
     let mounts = Some(serde_json::to_string(&mounts)?).filter(|json| json.len() <= MAX_MOUNTS_BYTES);
-    Ok(DeployQuery { commit, dirty, note, mounts })
+    let origins = (level >= SAFE_DEFAULTS && !origins.is_empty()).then(|| Vec::from_iter(origins).join(","));
+    Ok(DeployQuery { commit, dirty, note, mounts, origins })
 }
 
 pub(crate) fn warn_of_unstored_note(app: &str) {

@@ -117,7 +117,9 @@ impl State {
             }
             let mut plan = InstancePlan { instance: instance.name.clone(), ..InstancePlan::default() };
             let earlier = self.flows.instances.get(&instance.name).unwrap_or(instance);
-            plan.warnings = unused_options(&after.flows, earlier, instance);
+            if !is_relabelling {
+                plan.warnings = unused_options(&after.flows, earlier, instance);
+            }
             if named.is_some() {
                 plan.warnings.extend(unmatched_selectors(&after.flows, Some(earlier), instance));
             }

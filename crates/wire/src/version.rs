@@ -11,6 +11,9 @@ use std::path::Path;
 pub const MAX_NOTE_CHARS: usize = 200;
 /// The limit of [`VersionDetails::mounts`], as JSON.
 pub const MAX_MOUNTS_BYTES: usize = 8192;
+/// The limits of [`VersionDetails::origins`].
+pub const MAX_ORIGINS: usize = 16;
+const MAX_ORIGIN_BYTES: usize = 64;
 /// A commit is displayed with this many digits, as git does.
 const SHORT_COMMIT_DIGITS: usize = 7;
 
@@ -31,6 +34,9 @@ pub struct VersionDetails {
     pub dirty: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub note: Option<String>,
+    /// Hashes of the directory and the repository from which it was packed. Only the command line compares them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub origins: BTreeSet<String>,
     /// By Compose flow. It is empty if the version was deployed as an archive.
     #[serde(skip_serializing_if = "is_default")]
     pub mounts: BTreeMap<String, DataMounts>,
@@ -55,6 +61,9 @@ impl VersionDetails {
         let is_hash = |commit: &String| commit.len() <= 64 && commit.bytes().all(|byte| byte.is_ascii_hexdigit());
         if !self.commit.iter().all(is_hash) {
             return Err("a commit has up to 64 hexadecimal digits".to_owned());
+        }
+        if self.origins.len() > MAX_ORIGINS || self.origins.iter().any(|origin| origin.len() > MAX_ORIGIN_BYTES) {
+            return Err(format!("a version has up to {MAX_ORIGINS} origins of up to {MAX_ORIGIN_BYTES} bytes"));
         }
         let is_short_line = |note: &String| note.chars().count() <= MAX_NOTE_CHARS && !note.contains(char::is_control);
         if !self.note.iter().all(is_short_line) {

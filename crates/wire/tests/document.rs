@@ -383,7 +383,10 @@ fn command_and_stream_fields_are_documented() {
     assert_fields_documented("### Moved", &Moved { owner: id(), name: String::new(), addresses: Vec::new() });
     assert_fields_documented("### New secrets", &NewSecret { secret: 1, salt: Vec::new(), iterations: 1 });
     assert_eq!(first_column("### New secrets", "own"), fields(&OwnSecret { secret: 1, verifier: Vec::new() }));
-    assert_fields_documented("### Joining", &JoinWorker { name: String::new(), labels: None, verifier: Vec::new() });
+    assert_fields_documented(
+        "### Joining",
+        &JoinWorker { name: String::new(), labels: Some(Labels::default()), verifier: Vec::new() },
+    );
     let job_request = JobRequest {
         id: Some(RequestId::from_u128(1)),
         service: String::new(),

@@ -33,7 +33,7 @@ fn later_sites_and_versions_get_the_first_image_until_a_pull() {
     fleet.engine.wait_output(BUILDS, "BUILD=first BUILD=first");
 
     assert_applied(fleet.apply(&[], &["--pull", "bd"]), false, &["no service 'bd'; the services are: db, web"]);
-    assert_applied(fleet.apply(&[], &["--canary=1", "--pull", "db"]), true, &[]);
+    assert_applied(fleet.apply(&[], &["--canary=1", "--pull", "db"]), true, &["changes the image of db\n"]);
     assert_eq!(fleet.engine.shell(BUILDS), "BUILD=first BUILD=second");
     push(&fleet.engine, "third");
     fleet.cli.text(&["flow", "promote", "stack"]);
@@ -68,7 +68,7 @@ fn a_container_keeps_its_volume_and_gets_a_new_image_only_by_a_pull() {
     assert_applied(fleet.apply(&[("notes", "")], &[]), true, &[]);
     fleet.wait_log("first 3");
     push(&fleet.engine, "third");
-    assert_applied(fleet.apply(&[], &["--pull"]), true, &[]);
+    assert_applied(fleet.apply(&[], &["--pull"]), true, &["changes the image of main"]);
     fleet.wait_log("third 4");
 
     let task = fleet.wait_task(|_| true)["task"].as_str().unwrap().to_owned();

@@ -69,3 +69,25 @@ fn only_empty_moves_a_task_away_from_its_files_and_a_choice_restarts_nothing() {
     fleet.run("flow update db --where name=w1 --empty", 0);
     assert_eq!(fleet.starts("db-w1"), ["1", "1"]);
 }
+
+#[test]
+fn file_that_is_first_written_on_sigterm_pins_its_task() {
+    let fleet = start(&[("db", "trap 'touch dump; exit' TERM; while :; do sleep 0.1; done")]);
+    fleet.apply(&entry("db", ""), "", 0);
+    fleet.run("node ready w2", 0);
+    fleet.run("node drain w1", 0);
+    fleet.wait_instance("db", |db| db["reason_code"] == "pinned_data");
+}
+
+#[test]
+fn task_returns_to_the_file_that_it_first_wrote_while_its_worker_was_down() {
+    let mut fleet = start(&[("db", "until [ -e $DIR/sell-$LONGSHORE_NODE ]; do sleep 0.1; done; touch rows")]);
+    fleet.apply(&entry("db", ""), "", 0);
+    fleet.run("node ready w2", 0);
+    fleet.workers[0].kill();
+    fleet.touch("sell-w1");
+    fleet.expect_starts("db-w2", &["1"]);
+    fleet.workers[0].start(&[]);
+    fleet.expect_starts("db-w1", &["1", "1"]);
+    fleet.wait_status(&["written on 'w1' during its outage"]);
+}

@@ -33,8 +33,9 @@ struct DryRun {
 /// Packs the app and prints the plan. `upgrade` has the rollout options if `--upgrade` is set.
 pub(super) async fn run(remote: &Remote, source: &Deploy, upgrade: Option<&RolloutOptions>) -> anyhow::Result<()> {
     let client = &remote.api;
-    let (AppArchive { file, .. }, details) = open_archive(client, source, AppArchive::pack_whole).await?;
-    let archive = longshore_archive::inspect(BufReader::new(file), &Limits::default())
+    let (packed, details) = open_archive(client, source, AppArchive::pack_whole).await?;
+    packed.check_name(client).await?;
+    let archive = longshore_archive::inspect(BufReader::new(packed.file), &Limits::default())
         .with_context(|| format!("{} is not a valid archive", source.path.display()))?;
     let app = archive.manifest.name.clone();
     let sha256 = archive.digest.to_string();

@@ -3,7 +3,7 @@
 use super::file::ApplyFile;
 use super::file::Flow;
 use crate::common::apps::{AppArchive, details_without_files};
-use crate::common::arguments::describe_mistyped;
+use crate::common::arguments::check_type;
 use crate::common::source::read_commit;
 use crate::common::source::warn_of_unstored_note;
 use crate::error::CliError;
@@ -147,6 +147,7 @@ impl Apps {
             if !deployed.contains(&archive.manifest.name) {
                 continue;
             }
+            archive.content.check_name(client).await?;
             let versions = details_without_files(client, &archive.manifest.name).await?.versions.into_iter();
             archive.versions =
                 versions.filter(|entry| entry.sha256 == archive.sha256).map(|entry| entry.version).collect();
@@ -232,7 +233,7 @@ fn resolve_args(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Result<B
             }
             (_, value) => toml_to_json(value.clone()).map_err(|error| invalid(error.to_string()))?,
         };
-        warn(declared.args.get(name).and_then(|default| describe_mistyped(name, &value, default)).as_deref());
+        warn(check_type(name, &value, &declared.args[name]).map_err(invalid)?.as_deref());
         args.insert(name.clone(), value);
     }
     match declared.args.iter().find(|(name, default)| default.is_null() && !args.contains_key(*name)) {

@@ -1,7 +1,7 @@
 //! An archive on its way to the cluster: as a difference if possible, and otherwise whole.
 
 use super::difference::{self, Difference};
-use super::{check_size, explain_format, pack_into, warn_of_outdated_templates};
+use super::{check_size, explain_format, origin, pack_into, warn_of_outdated_templates};
 use crate::client::progress_reader;
 use crate::common::source;
 use crate::legacy;
@@ -34,6 +34,10 @@ pub(crate) struct AppArchive {
     /// How it was packed.
     options: PackOptions,
     difference: Option<Difference>,
+    /// Empty for an archive file.
+    origins: BTreeSet<String>,
+    /// The app's name and the archive's digest, if that name is only its directory's.
+    derived_name: Option<(String, Digest)>,
 }
 
 impl AppArchive {
@@ -71,7 +75,8 @@ impl AppArchive {
         file.rewind()?;
         let omitted =
             (!report.omitted_images.is_empty()).then(|| (report.manifest.clone(), report.omitted_images.clone()));
-        Ok((Self { omitted, options, ..Self::new(dir, file) }, report))
+        let derived_name = report.is_named_after_dir.then(|| (report.manifest.name.clone(), report.digest));
+        Ok((Self { omitted, options, origins: origin::read(dir), derived_name, ..Self::new(dir, file) }, report))
     }
 
     fn new(source: &Path, file: File) -> Self {
@@ -82,7 +87,15 @@ impl AppArchive {
             omitted: None,
             options: PackOptions::default(),
             difference: None,
+            origins: BTreeSet::new(),
+            derived_name: None,
         }
+    }
+
+    /// Fails if the app is named after its directory, and another project has that name.
+    pub(crate) async fn check_name(&self, client: &Client) -> anyhow::Result<()> {
+        let Some((app, digest)) = &self.derived_name else { return Ok(()) };
+        origin::check(client, app, &digest.to_string(), &self.origins).await
     }
 
     /// Returns the SHA-256 of an archive with holes, which only the cluster can compute. `None` for any other.
@@ -106,7 +119,8 @@ impl AppArchive {
             warn_of_outdated_templates(&self.file);
         }
         check_size(client, self.file.metadata()?.len()).await.context(context)?;
-        let query = source::to_query(client, details).await?;
+        self.check_name(client).await?;
+        let query = source::to_query(client, VersionDetails { origins: self.origins.clone(), ..details }).await?;
         let result = self.send(client, query).await;
         // A cluster with control nodes of an older release may be below the feature level of the archive's format.
         let is_too_old = |error: &Error| error.code() == Code::Unsupported || legacy::is_manifest_rejected(error);

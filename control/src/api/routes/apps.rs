@@ -76,7 +76,7 @@ async fn install(api: &Api, inspection: Inspection, mut details: VersionDetails)
     }
 }
 
-fn parse_details(DeployQuery { commit, dirty, note, mounts }: DeployQuery) -> Result<VersionDetails, Problem> {
+fn parse_details(DeployQuery { commit, dirty, note, mounts, origins }: DeployQuery) -> Result<VersionDetails, Problem> {
     let mounts = match mounts {
         Some(json) if json.len() > MAX_MOUNTS_BYTES => {
             return Err(Problem::invalid(format!("mounts: more than {MAX_MOUNTS_BYTES} bytes")));
@@ -84,7 +84,8 @@ fn parse_details(DeployQuery { commit, dirty, note, mounts }: DeployQuery) -> Re
         Some(json) => serde_json::from_str(&json).map_err(|error| Problem::invalid(format!("mounts: {error}")))?,
         None => Default::default(),
     };
-    let details = VersionDetails { commit, dirty, note, mounts, ..VersionDetails::default() };
+    let origins = origins.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+    let details = VersionDetails { commit, dirty, note, mounts, origins, ..VersionDetails::default() };
     details.check().map(|()| details).map_err(Problem::invalid)
 }
 

@@ -58,6 +58,7 @@ fn app_version(version: &AppVersion) -> api::AppVersion {
         workloads: version.manifest.flows.keys().filter_map(workload).collect(),
         warning: version.warning.map(enums::version_warning),
         source: version_source(&version.details),
+        origins: version.details.origins.iter().cloned().collect(),
         images: version.details.images.clone(),
         mounts: version.details.mounts.clone(),
         sites: version.details.sites.iter().filter_map(sites).collect(),

@@ -80,12 +80,22 @@ fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
         let instance = state.flows().instances().get(&plan.instance)?;
         state.flows().apps().version_details(&instance.app, version)?.images.get(&instance.flow)
     };
+    let pulls = |version| {
+        let instance = state.flows().instances().get(&plan.instance)?;
+        let flow =
+            state.flows().apps().get(&instance.app)?.versions.get(&version)?.manifest.flows.get(&instance.flow)?;
+        Some(&flow.settings.pulls)
+    };
+    let mut images = changed_keys(images(plan.from_version), images(plan.to_version));
+    images.extend(changed_keys(pulls(plan.from_version), pulls(plan.to_version)));
+    images.sort();
+    images.dedup();
     let sites = |version| state.flows().site_dirs().digests(state.flows().instances().get(&plan.instance)?, version);
     let has_yet_to_start =
         |node: &NodeId| state.flows().tasks().at(&plan.instance, *node).is_some_and(Task::has_yet_to_start);
     let (first_starts, restarts): (Vec<_>, Vec<_>) = plan.restart.into_iter().partition(has_yet_to_start);
     api::InstancePlan {
-        images: changed_keys(images(plan.from_version), images(plan.to_version)),
+        images,
         sites: changed_keys(sites(plan.from_version), sites(plan.to_version)),
         instance: plan.instance,
         from_version: plan.from_version,

@@ -118,7 +118,8 @@ impl Command {
                 let of_images = if details.images.is_empty() { FIRST } else { longshore_wire::level::IMAGES };
                 let has_sites_or_labels = !details.sites.is_empty() || !details.file_labels.is_empty();
                 let of_sites = if has_sites_or_labels { longshore_wire::level::SITE_DIRS } else { FIRST };
-                manifest.level().max(of_images).max(of_sites).max(if is_default(details) {
+                let of_origins = if details.origins.is_empty() { FIRST } else { longshore_wire::level::SAFE_DEFAULTS };
+                manifest.level().max(of_origins).max(of_images).max(of_sites).max(if is_default(details) {
                     FIRST
                 } else {
                     longshore_wire::level::ADOPTION

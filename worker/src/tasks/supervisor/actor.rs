@@ -163,6 +163,7 @@ impl Actor {
                 None
             };
             task.machine.obstacle = obstacle;
+            let is_reporting = task.data.is_reporting(now);
             match task.tick(now) {
                 // If the check fails, the task observes the eviction of its archive, and waits for a new copy.
                 Some(Action::Start) if task.poll_archive_check() != Some(true) => {}
@@ -176,6 +177,7 @@ impl Actor {
                     data_in_use.extend(task.machine.run().map(|run| (data_key(run.spec()), id.clone())));
                 }
                 Some(Action::TakeDown) => task.project.take_down(&task.machine),
+                Some(Action::Remove) if is_reporting => {}
                 Some(Action::Remove) => to_remove.push(id.clone()),
                 None => {}
             }

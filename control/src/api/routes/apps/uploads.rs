@@ -77,8 +77,8 @@ async fn show(api: Api, input: Input<2>) -> Result<Received, Problem> {
 async fn send(api: Api, input: Input<2, SendQuery, Body>) -> Result<Deployed, Problem> {
     input.extension::<ClientConnection>().reserve(UPLOAD_MEMORY_BYTES)?;
     let difference = parse_difference(input.extension(), input.path)?;
-    let SendQuery { base, offset, dry_run, commit, dirty, note, mounts } = input.query;
-    let details = parse_details(DeployQuery { commit, dirty, note, mounts })?;
+    let SendQuery { base, offset, dry_run, commit, dirty, note, mounts, origins } = input.query;
+    let details = parse_details(DeployQuery { commit, dirty, note, mounts, origins })?;
     let base = base.map(|base| parse_digest("base", &base)).transpose()?;
     let app = difference.app.clone();
     let reader = StreamReader::new(input.body.into_data_stream().map_err(io::Error::other));

@@ -68,11 +68,12 @@ impl<'a> ReportFilter<'a> {
             unknown += 1;
             status.message = None;
             status.delivery = None;
-            // See `is_unmanaged`.
+            // See `is_unmanaged` and `late_files`.
             let has_deployments = self.nodes.has_deployments();
             status.deployment = status.deployment.take().filter(|_| has_deployments).map(|reported| {
-                let DeploymentStatus { version, waiting, adoption, .. } = *reported;
-                Box::new(DeploymentStatus { version, waiting, adoption, ..Default::default() })
+                let DeploymentStatus { version, waiting, adoption, data, .. } = *reported;
+                let data = data.filter(|_| self.nodes.level() >= longshore_wire::level::SAFE_DEFAULTS);
+                Box::new(DeploymentStatus { version, waiting, adoption, data, ..Default::default() })
             });
             status.partitions = Vec::new();
             unknown <= MAX_UNKNOWN_ITEMS && has_valid_id

@@ -31,9 +31,6 @@ pub(super) struct Model {
 pub(super) struct Service {
     pub(super) image: Text,
     pub(super) pull_policy: String,
-    /// The image's name in the file, if each version resolves it anew at its registry.
-    #[serde(skip)]
-    pub(super) moving_tag: Option<String>,
     /// The image's name in the file.
     #[serde(skip)]
     pub(super) named_image: String,

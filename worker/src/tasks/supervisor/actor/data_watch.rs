@@ -3,6 +3,7 @@
 use crate::tasks::data::Inspection;
 use crate::tasks::machine::TaskMachine;
 use crate::tasks::process::blocking;
+use crate::tasks::process::clock::boot_ms;
 use crate::tasks::process::lifecycle::RunOutcome;
 use crate::tasks::setup::Context;
 use longshore_wire::data::{DataContents, DataPolicy};
@@ -11,6 +12,8 @@ use std::sync::Arc;
 /// A directory is polled while a process runs. Most apps write at once, so the interval starts short, and then doubles.
 const INITIAL_POLL_INTERVAL_MS: u64 = 250;
 const MAX_POLL_INTERVAL_MS: u64 = 10_000;
+/// How long a stopped task stays in the reports if it has written its first files on its way out.
+const LAST_REPORT_MS: u64 = 3000;
 
 /// The default is due for a poll.
 #[derive(Debug, Default)]
@@ -22,6 +25,8 @@ pub(super) struct DataWatch {
     has_seen_files: bool,
     interval_ms: u64,
     next_poll: u64,
+    /// Until when the task must not be removed.
+    report_until: Option<u64>,
 }
 
 impl DataWatch {
@@ -33,7 +38,13 @@ impl DataWatch {
     /// When [`Self::poll`] must be called next.
     pub(super) fn deadline(&self, machine: &TaskMachine) -> Option<u64> {
         let is_kept = machine.spec().data.policy != DataPolicy::Scratch && !machine.specs.is_orphan();
-        (is_kept && (machine.run().is_some() || self.next_poll == 0)).then_some(self.next_poll)
+        (is_kept && (machine.run().is_some() || self.next_poll == 0)).then_some(self.next_poll).or(self.report_until)
+    }
+
+    /// Whether the cluster may not have heard of the task's first files, which pin it.
+    pub(super) fn is_reporting(&mut self, now: u64) -> bool {
+        self.report_until.take_if(|until| *until <= now);
+        self.report_until.is_some()
     }
 
     pub(super) async fn poll(&mut self, machine: &TaskMachine, context: &Arc<Context>, now: u64) {
@@ -59,7 +70,11 @@ impl DataWatch {
                 // The run has ended with its machine.
                 None => Inspection::Poll,
             };
+            let had_files = self.has_seen_files;
             self.inspect(machine, context, inspection).await;
+            if self.has_seen_files && !had_files && machine.process.stop_requested {
+                self.report_until = Some(boot_ms() + LAST_REPORT_MS);
+            }
         }
     }
 
