@@ -134,11 +134,7 @@ impl State {
                 plan.warnings.push(format!("the unfrozen tasks of '{name}' catch up in its maintenance window"));
             }
             if is_relabelling {
-                let is_unassigned = |task: &Task| after.flows.task(&task.id).is_some_and(|task| !task.assigned);
-                plan.end.extend(
-                    self.flows.placed_tasks(instance).filter(|(task, _)| is_unassigned(task)).map(|(_, node)| node.id),
-                );
-                after.plan_placement(instance.clone(), &mut plan);
+                self.plan_moves(&after, instance, &mut plan);
             }
             self.plan_secret_changes(&after, instance, &mut plan);
             if let Command::SetLabels { nodes, .. } = command {
@@ -246,6 +242,14 @@ impl State {
         }
         plan.restart = restart.into_iter().collect();
         staged
+    }
+
+    /// Adds the tasks that new labels end and start.
+    fn plan_moves(&self, after: &Self, instance: &Instance, plan: &mut InstancePlan) {
+        let is_unassigned = |task: &Task| after.flows.task(&task.id).is_some_and(|task| !task.assigned);
+        plan.end
+            .extend(self.flows.placed_tasks(instance).filter(|(task, _)| is_unassigned(task)).map(|(_, node)| node.id));
+        after.plan_placement(instance.clone(), plan);
     }
 
     /// Adds the warnings about site directories.

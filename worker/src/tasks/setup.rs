@@ -46,7 +46,7 @@ pub(crate) struct Context {
     pub(crate) metered: bool,
     /// Whether tasks' output is copied to the journal.
     pub(crate) journal: bool,
-    /// See [`crate::Options::is_temporary`].
+    /// Whether the worker's directory is deleted when it exits, as that of `longshore dev` is.
     pub(crate) is_temporary: bool,
     pub(crate) cluster_clock: ClusterClock,
     pub(crate) uplink_addresses: UplinkAddresses,

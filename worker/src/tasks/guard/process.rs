@@ -254,9 +254,8 @@ impl Guard<'_> {
                     self.sent_signal == Some(Signal::TERM) && !descendants(self.cleaner_pid()).is_empty();
                 if !has_stopping_children {
                     // The reader may have buffered the outcome together with an earlier line.
-                    String::from_utf8_lossy(reports.get_ref().buffer())
-                        .lines()
-                        .for_each(|line| self.handle_report(line));
+                    let buffered = String::from_utf8_lossy(reports.get_ref().buffer());
+                    buffered.lines().for_each(|line| self.handle_report(line));
                     return Ok(code);
                 }
             }

@@ -8,6 +8,7 @@ use crate::flows::options::Failover;
 use crate::flows::record::Instance;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
+use crate::nodes::settings::MAX_NODES_PER_COMMAND;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::{Failure, Labels, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,7 +52,7 @@ impl Flows {
         fate: DataFate,
     ) -> Result<Relabelling, Failure> {
         let mut after = self.clone();
-        for nodes in nodes.chunks(crate::MAX_NODES_PER_COMMAND) {
+        for nodes in nodes.chunks(MAX_NODES_PER_COMMAND) {
             after.relabel(nodes, set, removed)?;
         }
         let workers = Vec::from_iter(nodes.iter().filter_map(|id| self.nodes().node(*id).zip(after.nodes().node(*id))));

@@ -3,7 +3,7 @@
 use super::{CanaryPhase, Purpose, Rollout, RolloutState, RolloutSubject, Step, TaskStep, Turn, TurnResult};
 use crate::flows::Flows;
 use crate::flows::deployments::CatchUp;
-use crate::flows::options::{Canary, Distribution, UpgradeOptions};
+use crate::flows::options::{Canary, Distribution, RolloutDefaults, UpgradeOptions};
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
@@ -27,11 +27,8 @@ impl Flows {
                 if instance.window != *window {
                     self.resend_window(ctx, name);
                 }
-                if instance.rollout_defaults.min_ready_ms != defaults.min_ready_ms {
-                    instance.first_min_ready_ms = None;
-                }
+                set_rollout_defaults(&mut instance, defaults);
                 instance.managed_by.clone_from(managed_by);
-                instance.rollout_defaults = defaults.clone();
                 instance.window.clone_from(window);
             }
             Step::DefineSpec(number, spec) => {
@@ -80,20 +77,15 @@ impl Flows {
                 rollout.reason = Some(reason.clone());
                 rollout.failed_task.clone_from(task);
             }
-            Step::AwaitPromotion => {
-                running(&mut instance, RolloutSubject::Spec)?.canary_phase = Some(CanaryPhase::AwaitingPromotion)
-            }
-            Step::Promote => running(&mut instance, RolloutSubject::Spec)?.canary_phase = Some(CanaryPhase::Promoted),
+            Step::AwaitPromotion => set_canary_phase(&mut instance, CanaryPhase::AwaitingPromotion)?,
+            Step::Promote => set_canary_phase(&mut instance, CanaryPhase::Promoted)?,
             Step::Fail(subject) => self.end(&mut instance, *subject, RolloutState::Failed, revision)?,
             Step::Complete(subject) => self.end(&mut instance, *subject, RolloutState::Complete, revision)?,
             Step::SetFailover(failover) => instance.failover = *failover,
             Step::ReleasePins(workers) => workers.iter().for_each(|worker| self.release_pin(name, *worker)),
         }
         self.instances.insert(instance);
-        if matches!(
-            step,
-            Step::SetFailover(_) | Step::Fail(RolloutSubject::Spec) | Step::Complete(RolloutSubject::Spec)
-        ) {
+        if changes_pins(step) {
             self.update_default_pins(name);
         }
         Ok(())
@@ -268,4 +260,21 @@ fn ensure(condition: bool) -> Result<(), Failure> {
 
 fn misfit() -> Failure {
     Failure::new(Code::Conflict, "a step of the rollout does not fit the instance's state")
+}
+
+fn set_rollout_defaults(instance: &mut Instance, defaults: &RolloutDefaults) {
+    if instance.rollout_defaults.min_ready_ms != defaults.min_ready_ms {
+        instance.first_min_ready_ms = None;
+    }
+    instance.rollout_defaults = defaults.clone();
+}
+
+fn set_canary_phase(instance: &mut Instance, phase: CanaryPhase) -> Result<(), Failure> {
+    running(instance, RolloutSubject::Spec)?.canary_phase = Some(phase);
+    Ok(())
+}
+
+/// Whether a step may change which of the instance's data is pinned by default.
+const fn changes_pins(step: &Step) -> bool {
+    matches!(step, Step::SetFailover(_) | Step::Fail(RolloutSubject::Spec) | Step::Complete(RolloutSubject::Spec))
 }
