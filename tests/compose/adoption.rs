@@ -47,7 +47,8 @@ fn a_project_moves_in_with_its_data_and_runs_again_if_that_fails() {
     assert_applied(fleet.apply(&files, &[]), false, &["of project 'stack'", "set adopt = \"stack\""]);
     let lacking = PROJECT.replace("rows:/db, ", "");
     let accepting = format!("{}adopt_accept = true", ADOPT.1);
-    assert_applied(fleet.apply(&[("app.toml", &accepting), ("compose.yaml", &lacking)], &["--detach"]), true, &[]);
+    let files = [("app.toml", &*accepting), ("compose.yaml", &lacking)];
+    assert_applied(fleet.apply(&files, &["--detach", "--empty"]), true, &[]);
     fleet.wait_task(|task| {
         task["reason"].to_string().contains("lacks volume stack_rows, which service 'db' has at /db")
     });
@@ -158,7 +159,8 @@ fn nothing_starts_in_silence_beside_a_hand_run_project() {
 
     // The volume stays where it is, so it is in no backup.
     fleet.engine.compose("by-hand/stack", "down");
-    assert_applied(fleet.apply(&[("compose.yaml", &external)], &[]), true, &["no longer mounts volume rows"]);
+    assert_applied(fleet.apply(&[("compose.yaml", &external)], &[]), false, &["volume rows", "--empty"]);
+    assert_applied(fleet.apply(&[], &["--empty"]), true, &[]);
     let tar = fleet.engine.dir.path().join("saved.tar");
     let save = ["data", "save", "stack", "worker-1", tar.to_str().unwrap()];
     let refused = fleet.cli.run(&save);

@@ -26,7 +26,8 @@ fn a_project_keeps_its_data_through_upgrades_rollbacks_and_a_backup() {
     cli.text(&["data", "save", "stack", "worker-1", tar.to_str().unwrap()]);
     assert!(fleet.engine.shell("tar -tvf saved.tar --numeric-owner | grep volumes/rows/rows").contains(" 999/998 "));
     cli.text(&["data", "load", "stack", "worker-1", tar.to_str().unwrap()]);
-    cli.text(&["flow", "start", "stack", "--wait"]);
+    // The newest version was rolled back.
+    cli.text(&["flow", "start", "stack", "--wait", "--force"]);
     // Only its owner can append to this file.
     fleet.wait_log("rows 2 starts 4");
     fleet.stop();

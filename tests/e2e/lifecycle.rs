@@ -27,6 +27,8 @@ fn flows_are_planned_paused_restarted_and_stopped() {
     assert!(plan.contains("worker-2") && plan.contains("pending: 1 task: no worker fits"));
     run(&cli, "flow show idle", 3);
     assert!(run(&cli, "flow start bad --wait", 1).contains("code 3"));
+    // A drain is refused while it would run a failed job again.
+    run(&cli, "flow stop bad --wait", 0);
 
     assert!(run(&cli, "flow start idle --on one --paused --wait", 0).contains("--when-lost wait"));
     wait_state("idle", "paused");

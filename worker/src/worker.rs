@@ -70,9 +70,7 @@ impl Worker {
     async fn start_unboxed(mut options: Options) -> Result<Self, StartError> {
         let listeners = Listeners::bind(std::mem::take(&mut options.listen)).await?;
         let LocalState { data_dir, node, fence, sockets, users, secrets } = load_state(&options).await?;
-        let runtimes = detect_runtimes(node, &options);
-
-        let background = Background::default();
+        let (runtimes, background) = (detect_runtimes(node, &options), Background::default());
         let _stop_on_drop = background.stop.clone().drop_guard();
         let (current_session, session) = watch::channel(Err("not connected yet".to_owned()));
         let (downloader, archives) = start_downloads(&data_dir, &options, session.clone(), &background).await?;

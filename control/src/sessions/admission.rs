@@ -16,9 +16,11 @@ use std::sync::{Mutex, PoisonError};
 pub(super) struct TicketSender {
     /// Whether admission tickets are sent. False until the worker has been accepted and is known to support them.
     is_enabled: AtomicBool,
-    /// The key that encrypted the last admission ticket that was sent, and the parts of that ticket that can change.
-    last_sent: Mutex<(Option<TicketKey>, [Option<Labels>; 2], Option<Succession>)>,
+    last_sent: Mutex<TicketContents>,
 }
+
+/// The key that encrypts an admission ticket, and the parts of that ticket that can change.
+type TicketContents = (Option<TicketKey>, [Option<Labels>; 2], Option<Succession>);
 
 impl TicketSender {
     /// Starts sending admission tickets, once the worker has been accepted and is known to support them.

@@ -55,6 +55,10 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
+/// The requests that only a worker that has attached may send.
+const NEEDS_ATTACH: [&str; 7] =
+    [class::DRAIN, class::DRAIN_STATUS, class::EVENT, class::CLAIM_TICK, class::CLAIM_IMAGE, class::KV, class::TOPIC];
+
 /// A worker that does not attach within this time is disconnected.
 const FIRST_ATTACH_TIMEOUT: Duration = Duration::from_secs(8);
 /// An unused session stays open for this long, because the worker may be connecting to its owner (the control node that
@@ -166,7 +170,7 @@ pub(super) fn start(
 
 impl SessionHandler for WorkerHandler {
     fn request(&self, session: &Session, request: Request) {
-        let this = &self.0;
+        let (this, group) = (&self.0, || self.0.context.attacher.group.clone());
         if request.worker.is_some() {
             return request.reply(Err(Failure::new(Code::Forbidden, "a worker cannot send requests to other workers")));
         }
@@ -180,28 +184,25 @@ impl SessionHandler for WorkerHandler {
                 Err(failure) => request.reply(Err(failure)),
             },
             class::REPORT | class::CHANGES | class::HEARTBEAT | class::LEASE => reports::handle_request(this, request),
-            class::DRAIN | class::DRAIN_STATUS | class::EVENT | class::CLAIM_TICK if this.connection().is_none() => {
+            class if NEEDS_ATTACH.contains(&class) && this.connection().is_none() => {
                 request.reply(Err(not_attached_failure()))
             }
             class::DRAIN => {
-                let drain = decode_body(&request.body);
-                let group = this.context.attacher.group.clone();
-                let worker = this.peer.node;
+                let (drain, group, worker) = (decode_body(&request.body), group(), this.peer.node);
                 request.spawn(async move { drain::start(&group, worker, drain?).await });
             }
-            class::DRAIN_STATUS => request.spawn(drain::status(this.context.attacher.group.clone(), this.peer.node)),
+            class::DRAIN_STATUS => request.spawn(drain::status(group(), this.peer.node)),
             class::EVENT => match decode_body(&request.body) {
-                Ok(event) => request.spawn(events::record(this.context.attacher.group.clone(), this.peer.node, event)),
+                Ok(event) => request.spawn(events::record(group(), this.peer.node, event)),
                 Err(failure) => request.reply(Err(failure)),
             },
             class::CLAIM_TICK => {
                 let claim = decode_body(&request.body);
-                request.spawn(claim_tick(this.context.attacher.group.clone(), this.peer.node, claim));
+                request.spawn(claim_tick(group(), this.peer.node, claim));
             }
-            class::CLAIM_IMAGE if this.connection().is_none() => request.reply(Err(not_attached_failure())),
             class::CLAIM_IMAGE => {
                 let claim = decode_body(&request.body);
-                request.spawn(images::claim(this.context.attacher.group.clone(), this.peer.node, claim));
+                request.spawn(images::claim(group(), this.peer.node, claim));
             }
             class::REMOVALS => {
                 let removals = decode_body(&request.body).and_then(|apps| this.removals(&apps));
@@ -213,13 +214,11 @@ impl SessionHandler for WorkerHandler {
             }
             class::OWN_SECRET => match decode_body::<OwnSecret>(&request.body) {
                 Ok(own) => {
-                    let group = this.context.attacher.group.clone();
-                    let worker = this.peer.clone();
+                    let (group, worker) = (group(), this.peer.clone());
                     request.spawn(async move { add_own_secret(&group, &worker, &own).await.map(|()| Bytes::new()) });
                 }
                 Err(failure) => request.reply(Err(failure)),
             },
-            class::KV | class::TOPIC if this.connection().is_none() => request.reply(Err(not_attached_failure())),
             class::KV => {
                 let worker = Arc::clone(this);
                 let operation = decode_body::<TaskKv>(&request.body);

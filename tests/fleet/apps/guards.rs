@@ -146,6 +146,7 @@ fn start_exclusive_instances(cluster: &mut Cluster, proxy: &str) {
             "flow",
             "start",
             "ticker",
+            "--when-lost=replace",
             "--name",
             name,
             "--on",

@@ -111,8 +111,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         Ready::After(millis) => api::ReadyWhen::After(millis),
         Ready::Socket => api::ReadyWhen::Socket,
     };
-    let topic_rights =
-        topic_rights.into_iter().map(|(topic, it)| (topic, it.iter().map(ToString::to_string).collect()));
+    let rights = topic_rights.into_iter().map(|(topic, it)| (topic, it.iter().map(ToString::to_string).collect()));
     api::Flow {
         runtime,
         compose,
@@ -139,7 +138,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         env,
         files,
         topics: topics.into_iter().collect(),
-        topic_rights: topic_rights.collect(),
+        topic_rights: rights.collect(),
         keys: (keys == KeyScope::Site).then(|| "site".to_owned()),
         secrets: secrets.into_iter().collect(),
         registry_login,
