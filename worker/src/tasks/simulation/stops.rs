@@ -43,7 +43,7 @@ pub(super) fn stop_and_start(operator: &mut Operator, name: &'static str) {
         on: wanted.on,
         per: wanted.per,
         selector: wanted.selector,
-        when_lost: Some(wanted.when_lost).filter(|_| name != LEDGER || operator.world.memory.pins.is_replaceable),
+        when_lost: (name != LEDGER || operator.world.memory.pins.is_replaceable).then_some(wanted.when_lost),
         rollout_defaults: before.rollout_defaults.clone(),
         window: before.window.clone(),
         ..InstanceSpec::default()
