@@ -147,7 +147,7 @@ fn nothing_starts_in_silence_beside_a_hand_run_project() {
     let files = [("compose.yaml", project), mistyped];
     assert_applied(fleet.apply(&files, &["--dry-run"]), true, &["would find no project 'stcak'"]);
     assert_applied(
-        fleet.apply(&[], &[]),
+        fleet.apply(&[], &["--empty"]),
         true,
         &["started empty beside the data of project 'stack'", "no project 'stcak'"],
     );
