@@ -29,7 +29,7 @@ pub(crate) struct Creator {
 }
 
 /// The apps and workers that were reported in the current interval, each with its start in Unix milliseconds. From
-/// feature level 14 nothing is added or expires, and these apps may go on committing.
+/// feature level 14 nothing is added or expires, and these apps may still commit.
 pub(super) type ForeignCommits = OrdMap<(String, NodeId), u64>;
 
 impl Topics {

@@ -38,7 +38,7 @@ impl Wanted {
         stored: &[StoredImage],
     ) -> Result<Option<String>, DockerError> {
         let image = &self.image;
-        // Whoever builds an image by hand means the next version to have it.
+        // An image that was built by hand is meant for the next version.
         let is_rebuilt = |kept: &str| {
             (!kept.contains('@') || image.reference().is_ok_and(|local| local != kept)) && image.is_local_build()
         };
