@@ -30,7 +30,7 @@ fn flows_are_planned_paused_restarted_and_stopped() {
     // A drain is refused while it would run a failed job again.
     run(&cli, "flow stop bad --wait", 0);
 
-    assert!(run(&cli, "flow start idle --on one --paused --wait", 0).contains("--when-lost wait"));
+    assert!(run(&cli, "flow start idle --on one --paused --wait", 0).contains("fails over while it has no data"));
     wait_state("idle", "paused");
     run(&cli, "flow resume idle --wait", 0);
     run(&cli, "flow pause idle --wait", 0);

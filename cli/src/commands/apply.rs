@@ -283,12 +283,8 @@ async fn wait_for_instances(
         if result.is_err() {
             wait::until_adoptions_are_checked(client, &mut instance).await;
         }
-        if is_changed && failover::concerns_data(&instance) {
-            output::message(&format!(
-                "{}: when_lost: {}",
-                output::sanitize(&instance.instance),
-                failover::describe(&instance)
-            ));
+        if is_changed {
+            failover::print(&instance);
         }
         warnings::print_after_change(&instance);
         failures.record(&instance.instance, result)?;

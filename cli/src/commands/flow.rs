@@ -9,6 +9,7 @@ use crate::args::flow::{Flow, InstanceArg as InstanceName, Release, Start, State
 use crate::common::Remote;
 use crate::common::arguments;
 use crate::common::delivery;
+use crate::common::failover;
 use crate::common::follow::follow;
 use crate::common::instance::describe_pending;
 use crate::common::instance::describe_pending_groups;
@@ -42,7 +43,7 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
         Flow::Start(args) => {
             let mut instance = start(&remote.api, &args).await?;
             instance.plan.iter().for_each(plan::print_warnings);
-            print_lease_note(&instance);
+            failover::print(&instance);
             for (heading, warning) in warnings(&instance) {
                 output::message(&format!("{heading}: {warning}"));
             }
@@ -139,16 +140,6 @@ pub fn stop_and_wait<'a>(client: &'a Client, instance: &'a str) -> LocalBoxFutur
     })
 }
 
-/// For an instance with leases, prints a note that its tasks stop when their worker loses contact with the cluster.
-fn print_lease_note(instance: &Instance) {
-    if instance.when_lost == WhenLost::Replace {
-        let lease = lease_length(instance).unwrap_or_default();
-        output::message(&format!(
-            "note: a task stops if its worker cannot reach a quorum of control nodes for {lease}, so that another worker can take over; use `--when-lost wait` to keep it running",
-        ));
-    }
-}
-
 fn lease_length(instance: &Instance) -> Option<LeaseLength> {
     instance.lease_ms?.try_into().ok()
 }
@@ -174,7 +165,7 @@ fn print_dry_run(instance: &Instance) -> anyhow::Result<()> {
     for danger in instance.plan.iter().flat_map(plan::describe_dangers) {
         output::line(&danger)?;
     }
-    print_lease_note(instance);
+    failover::print(instance);
     output::message("dry run: nothing was started");
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Words what happens to an instance's tasks and their data when a worker is lost.
 
-use crate::output::format_names;
+use crate::output::{self, format_names};
 use longshore_api::apps::DataPolicy;
 use longshore_api::instances::{Failover, Instance, WhenLost};
 
@@ -13,6 +13,13 @@ pub(crate) fn concerns_data(instance: &Instance) -> bool {
 pub(crate) fn stated(instance: &Instance) -> WhenLost {
     let is_auto = instance.when_lost == WhenLost::Replace && instance.failover == Some(Failover::WithoutData);
     if is_auto { WhenLost::Auto } else { instance.when_lost }
+}
+
+/// Says what becomes of an instance's data when a worker is lost, if it may have any.
+pub(crate) fn print(instance: &Instance) {
+    if concerns_data(instance) {
+        output::message(&output::sanitize(&format!("{}: when_lost: {}", instance.instance, describe(instance))));
+    }
 }
 
 /// Describes `when_lost` and what it means now, such as `auto (pinned to its data on w1)`.
