@@ -5,6 +5,7 @@ use crate::harness::apps;
 use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::join::{create_token, join, join_unnamed, start, wait_state};
 use crate::harness::process::{Cli, TaskReaper, stderr, wait_for};
+use crate::harness::secrets::wait_task;
 use crate::harness::single::SingleNode;
 use crate::harness::workers::{wait_responsive, worker};
 use serde_json::json;
@@ -40,7 +41,7 @@ fn wait_record(worker_dir: &Path, app: &str, field: &str) -> PathBuf {
 }
 
 #[test]
-fn wiped_data_and_a_run_that_a_power_cut_ends_are_losses() {
+fn task_waits_for_a_missing_directory_and_wiped_data_or_a_cut_run_is_a_loss() {
     let single = SingleNode::start();
     let (cli, dir) = (single.cli(), single.dir.path());
     let mut shop = worker(&single, "shop", &single.wss_uri(), "");
@@ -72,10 +73,22 @@ fn wiped_data_and_a_run_that_a_power_cut_ends_are_losses() {
 
     shop.kill();
     drop(TaskReaper(dir.join("shop")));
-    fs::remove_dir_all(removed).unwrap();
+    let unmounted = dir.join("unmounted");
+    fs::rename(&removed, &unmounted).unwrap();
     fs::remove_file(emptied.join("sales")).unwrap();
     shop.start(&[]);
-    wait_problems(&cli, &["data_lost emptied", "data_lost removed", "run_lost backup", "task_failed backup"]);
+    let wait_missing = || wait_task(&cli, "removed", "shop", |task| task.to_string().contains("its data is missing"));
+    wait_missing();
+    assert_eq!(fs::read_dir(&removed).unwrap().count(), 0);
+    fs::rename(&unmounted, &removed).unwrap();
+    wait_task(&cli, "removed", "shop", |task| task["state"] == "running");
+    wait_problems(&cli, &["data_lost emptied", "run_lost backup", "task_failed backup"]);
+
+    fs::remove_dir_all(&removed).unwrap();
+    cli.text(&["task", "restart", "removed@shop"]);
+    wait_missing();
+    cli.text(&["data", "remove", "removed", "shop"]);
+    wait_task(&cli, "removed", "shop", |task| task["state"] == "running");
     cli.text(&["status", "ack", "data_lost"]);
     cli.text(&["flow", "stop", "backup", "--wait"]);
     wait_problems(&cli, &["run_lost backup"]);

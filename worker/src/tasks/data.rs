@@ -111,7 +111,21 @@ impl DataStore {
                 redirects.push(source);
             }
         }
+        let earlier = target.read_record()?;
+        let is_missing = earlier.revision >= workload.data.app_removed && target.is_missing(&earlier);
+        if is_missing {
+            // The new directory may get the same inode.
+            target.write_record(&Record { inode: Some(0), ..earlier })?;
+        }
         let user = self.users.create_task_data_dir(&workload.task, &workload.app, workload.user.as_deref())?;
+        if is_missing {
+            let (path, instance) = (target.path(), target.instance());
+            return Err(io::Error::other(format!(
+                "its data is missing from {}; mount its disk, or give it up with `longshore data remove {instance} WORKER`",
+                path.display()
+            )));
+        }
+        record.inode = target.inode();
         record.contents = Some(contents::at_start(&record, &target, new_revision));
         record.is_spool = false;
         target.write_record(&record)?;

@@ -20,7 +20,13 @@ impl DataStore {
         let select = || {
             let mut entries = self.find(filter)?;
             entries.retain(|entry| filter.copy.is_none() || entry.copy_id() == filter.copy);
-            if entries.iter().any(|entry| self.is_used(entry)) { Err(in_use_failure(filter)) } else { Ok(entries) }
+            // A task that waits for its data has no process.
+            let is_awaited = |entry: &DataEntry| entry.read_record().is_ok_and(|record| entry.is_missing(&record));
+            if entries.iter().any(|entry| self.is_used(entry) && !is_awaited(entry)) {
+                Err(in_use_failure(filter))
+            } else {
+                Ok(entries)
+            }
         };
         // Measure before locking: it can be slow, and tasks cannot start while the lock is held.
         let copies: io::Result<_> = select()?.iter().map(|entry| self.describe(entry)).collect();

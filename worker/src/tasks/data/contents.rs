@@ -3,8 +3,8 @@
 use super::entry::{DataEntry, Record};
 use super::{DataStore, unix_ms};
 use longshore_wire::TaskId;
-use longshore_wire::data::DataContents;
-use std::os::unix::fs::FileTypeExt as _;
+use longshore_wire::data::{DataContents, DataPolicy};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::{fs, io};
 
 /// The occasion on which a task's data directory is inspected.
@@ -47,7 +47,10 @@ impl DataStore {
             return Ok(None);
         }
         let earlier = record.contents.unwrap_or_default();
-        let is_empty = !entry.has_data()?;
+        if entry.is_missing(&record) {
+            return Ok(Some(Inspected { contents: earlier, is_empty: true }));
+        }
+        let (is_empty, inode) = (!entry.has_data()?, entry.inode());
         let has_files = !is_empty || (earlier.has_files && inspection != Inspection::Exit);
         let contents = DataContents { has_files, ..earlier };
         let is_spool = match inspection {
@@ -55,14 +58,29 @@ impl DataStore {
             Inspection::Poll | Inspection::Exit => record.is_spool,
             Inspection::Crash => false,
         };
-        if contents != earlier || is_spool != record.is_spool {
-            entry.write_record(&Record { contents: Some(contents), is_spool, ..record })?;
+        if contents != earlier || is_spool != record.is_spool || inode != record.inode {
+            entry.write_record(&Record { contents: Some(contents), is_spool, inode, ..record })?;
         }
         Ok(Some(Inspected { contents, is_empty }))
     }
 }
 
 impl DataEntry {
+    pub(super) fn inode(&self) -> Option<u64> {
+        self.path().metadata().ok().map(|dir| dir.ino())
+    }
+
+    /// Whether the directory that had the files is gone, or an empty one has taken its place, as under a disk that is
+    /// not mounted. One that was only emptied does not count: the app may have done that.
+    pub(super) fn is_missing(&self, record: &Record) -> bool {
+        let had_files = record.contents.is_some_and(|contents| contents.has_files) && !record.is_spool;
+        let is_kept = record.policy != DataPolicy::Scratch && !self.is_for_requests();
+        had_files
+            && is_kept
+            && record.inode.is_some_and(|inode| Some(inode) != self.inode())
+            && !self.has_files().unwrap_or(false)
+    }
+
     /// Follows an operator's link to another disk, on which a new file system counts as empty.
     pub(super) fn has_files(&self) -> io::Result<bool> {
         for entry in fs::read_dir(self.path())? {

@@ -45,6 +45,9 @@ pub(crate) struct Record {
     /// Whether the last process has emptied the directory and kept running, so that a power cut may leave it empty.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) is_spool: bool,
+    /// The inode of the directory that `contents` describes; 0 if that directory is gone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) inode: Option<u64>,
 }
 
 impl Record {
