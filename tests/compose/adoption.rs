@@ -7,7 +7,6 @@ mod oracle;
 mod waves;
 
 use crate::harness::compose::{Fleet, assert_applied};
-use crate::harness::process::wait_for;
 
 const ADOPT: (&str, &str) = ("app.toml", "runtime = 'compose'\n[flows.main]\nadopt = \"{{ 'st' ~ 'ack' }}\"\n");
 
@@ -131,7 +130,7 @@ fn a_stop_brings_the_old_project_back_while_it_is_stopping_and_during_the_trial(
 }
 
 #[test]
-fn nothing_starts_in_silence_beside_a_hand_run_project() {
+fn nothing_starts_empty_beside_a_hand_run_project() {
     let Some(fleet) = Fleet::start() else { return };
     let project = "services:\n  db: {image: 'box:1', init: true, restart: always, command: sleep 900, volumes: ['rows:/db']}\nvolumes:\n  rows:";
     fleet.start_by_hand(project);
@@ -148,13 +147,15 @@ fn nothing_starts_in_silence_beside_a_hand_run_project() {
     assert_applied(fleet.apply(&files, &["--dry-run"]), true, &["would find no project 'stcak'"]);
     assert_applied(
         fleet.apply(&[], &["--empty"]),
-        true,
-        &["started empty beside the data of project 'stack'", "no project 'stcak'"],
+        false,
+        &["would start empty beside the data of project 'stack'", "no project 'stcak'"],
     );
-    wait_for("the incident", || {
-        let status = fleet.cli.get("/v1/problems")?.to_string();
-        if status.contains("data_lost") { Ok(()) } else { Err(status) }
-    });
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+
+    // With data of its own, the instance adopts nothing.
+    fleet.engine.shell("mkdir own && touch own/file && tar -cf own.tar -C own .");
+    let own = fleet.engine.dir.path().join("own.tar");
+    fleet.cli.text(&["data", "load", "stack", "worker-1", own.to_str().unwrap()]);
     assert_applied(fleet.apply(&[ADOPT], &[]), true, &["project 'stack' is not adopted"]);
 
     // The volume stays where it is, so it is in no backup.

@@ -47,6 +47,10 @@ pub(crate) enum ProjectError {
     #[error("its image is for {other}, but this worker is {own}; set `platform: linux/{own}`")]
     Platform { own: &'static str, other: &'static str },
 
+    #[error(
+        "it would start empty beside the data of project '{project}'{cause}; set adopt = \"{project}\" to use that data, or give the app and its instance another name"
+    )]
+    BesideData { project: String, cause: String },
     #[error("its adoption is not finished; start the worker, and let it finish or undo the adoption first")]
     ExportDuringAdoption,
     #[error("{} has files; choose a new or empty directory", .0.display())]

@@ -59,14 +59,10 @@ impl Project {
         let variables =
             plan.launch.env.iter().filter(|(name, _)| ["LONGSHORE_APP", "LONGSHORE_INSTANCE"].contains(&name.as_str()));
         let absent = self.adopt.as_ref().map(|name| format!(", because this machine has no project '{name}'"));
-        for name in variables.filter_map(|(_, value)| value.to_str()) {
+        // A project that stores nothing is at its first start every time.
+        for name in variables.filter_map(|(_, value)| value.to_str()).filter(|_| new.mounts.stores_data()) {
             if self.find_hand_run(name).await?.is_some_and(|old| old.has_unused_data(new)) {
-                let advice = format!("to use that, stop the instance, run `data remove`, and set adopt = \"{name}\"");
-                let text = format!(
-                    "started empty beside the data of project '{name}'{}; {advice}",
-                    absent.unwrap_or_default()
-                );
-                return Ok(Some(DataNote::loss(text)));
+                return Err(ProjectError::BesideData { project: name.to_owned(), cause: absent.unwrap_or_default() });
             }
         }
         let Some(absent) = absent else { return Ok(None) };

@@ -48,6 +48,11 @@ pub(super) struct Mounts {
 }
 
 impl Mounts {
+    /// Whether the project keeps anything in the data directory.
+    pub(super) const fn stores_data(&self) -> bool {
+        !self.sources.is_empty()
+    }
+
     /// Redirects the mounts of a model, and checks their sources. Writes nothing. Blocks.
     pub(super) fn redirect(
         model: &mut Model,
