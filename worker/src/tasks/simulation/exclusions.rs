@@ -7,8 +7,6 @@ pub(super) enum Exclusion {
     OlderCluster,
     /// A worker of an earlier release reports less, and cannot prepare or roll back as much.
     OlderWorker,
-    /// A snapshot lacks the pin of an image, and a site has resolved the tag before those that run it have returned.
-    LostImagePin,
     /// A first download that makes progress may take hours on a thin line, and is not announced.
     FirstDownload,
     /// Each change begins a planned gap, so the time until an announcement starts again.
@@ -21,7 +19,7 @@ pub(super) enum Exclusion {
     HangsLater,
     /// A site that was failing before a rollout, and goes back by itself, does not stop that rollout.
     AlreadyFailing,
-    /// A restore can lose a version, an adoption, a freeze, a reboot, or the rollout that asked for a local rollback.
+    /// A restore can lose a version, its pins, an adoption, a freeze, a reboot, or the rollout that asked for a local rollback.
     LostByRestore,
     /// A new task that lacks an input, or finds newer data, waits and says why. It has nothing to roll back.
     NothingToRollBack,

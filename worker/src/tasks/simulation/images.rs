@@ -41,7 +41,7 @@ pub(super) fn check(world: &mut World) {
         for process in world.sites[site].tasks.values().filter_map(|task| task.process.as_ref()) {
             let (images, archive) = (&world.memory.images, process.spec.digest);
             let Some(image) = images.choices.get(&(node, archive)) else { continue };
-            if world.coverage.excludes(Exclusion::LostImagePin, images.lost.contains(&archive)) {
+            if world.coverage.excludes(Exclusion::LostByRestore, images.lost.contains(&archive)) {
                 continue;
             }
             let (first, first_node) = images.first[&archive];
@@ -69,7 +69,7 @@ fn resolve_tags(world: &mut World, site: usize) {
             release.0[..8].copy_from_slice(&(world.now / RELEASE_INTERVAL_MS).to_be_bytes());
             let image = claim(world, node, &query).or_else(|| claim(world, node, &propose(release))).unwrap_or(release);
             let images = &mut world.memory.images;
-            if is_lost && (images.first.contains_key(&archive) || image == release) {
+            if is_lost && images.first.contains_key(&archive) {
                 images.lost.insert(archive);
             }
             images.choices.insert(key, image);
