@@ -105,7 +105,7 @@ fn an_image_gets_no_private_file_and_a_mounted_key_stays_private() {
     fleet.write("stack", &[("compose.yaml", &project), ("conf/tls.key", "key"), ("conf/page", "page")]);
     fleet.engine.shell("chmod 600 stack/conf/*");
     assert_applied(fleet.apply(&[], &[]), false, &["source/.env' into its image", ".dockerignore"]);
-    fleet.write("source", &[(".dockerignore", ".env")]);
+    fleet.write("source", &[(".dockerignore", ".env"), (".env.example", "A=1")]);
     assert_applied(fleet.apply(&[], &[]), true, &[]);
     assert_eq!(fleet.exec("web", "cat /conf/*; stat -c \" %a\" /conf/*"), "pagekey 444\n 600");
     fleet.stop();

@@ -135,12 +135,16 @@ fn ignored_build_outputs_and_tracked_files_are_packed() {
         (".gitignore", "dist\nnode_modules\n.env"),
         (".env", "A=1"),
         ("dist/de.json", "{\"password\": \"Kennwort\"}"),
+        ("dist/reset-password/index.txt", "page"),
         ("dist/secret.js", "'-----BEGIN PRIVATE KEY-----'"),
         ("node_modules/psl/.env", "A=1"),
     ]);
     checkout.git("init");
     checkout.git("add --force shop/.env");
-    assert_eq!(checkout.packed(), ".env .gitignore app.toml dist/de.json dist/secret.js node_modules/psl/.env");
+    assert_eq!(
+        checkout.packed(),
+        ".env .gitignore app.toml dist/de.json dist/reset-password/index.txt dist/secret.js node_modules/psl/.env"
+    );
 }
 
 #[test]
@@ -177,6 +181,13 @@ fn an_ignored_mount_that_may_not_be_data_needs_a_choice() {
     checkout.write("app.toml", "include = ['.', 'dist']\nexclude = ['shop.db']");
     let files = checkout.pack().unwrap().manifest.files;
     assert_eq!(Vec::from_iter(files[3..].iter().map(|it| (&*it.path, it.size))), [("dist/a", 1), ("shop.db", 0)]);
+}
+
+#[test]
+fn ignored_code_below_a_writable_mount_needs_a_choice() {
+    let files = [(".gitignore", "bundle.js\npages"), ("www/bundle.js", "a"), ("www/a", "a"), ("pages/index.html", "a")];
+    let Some(checkout) = Checkout::of_project("volumes: ['./www:/www', './pages:/pages']", &files) else { return };
+    assert!(checkout.refusal().ends_with("include = [\".\", \"pages\", \"www/bundle.js\"]"));
 }
 
 #[test]

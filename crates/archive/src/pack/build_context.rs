@@ -62,7 +62,15 @@ fn find_suspects(
             && let Ok(file) = File::open(entry.path())
         {
             let sample = Sample::read(&path, &file)?;
-            let is_private = sample.may_be_node_secret() || screen.is_ignored_and_private(&sample, ignored);
+            // The image may have a sample, such as `.env.example`, of which this file is an unchanged copy.
+            let is_sample = |other: fs::DirEntry| {
+                ignored.entries_of(&dir.join(other.file_name())).next().is_none()
+                    && other.metadata().is_ok_and(|it| it.len() == sample.metadata.len())
+                    && fs::read(other.path()).is_ok_and(|content| content == sample.head)
+            };
+            let is_private = sample.may_be_node_secret()
+                || (screen.is_ignored_and_private(&sample, ignored)
+                    && !fs::read_dir(context.join(dir))?.flatten().any(is_sample));
             let problem = if sample.own_credential().is_some() || (is_private && !screen.is_named(&entry.path())) {
                 "it looks private; list it in the .dockerignore of that build's context"
             } else if lacks_lfs_content(&entry.path(), sample.metadata.len()) {

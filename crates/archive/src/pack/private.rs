@@ -22,6 +22,22 @@ const BASE64_CHARS: usize = 43;
 const HEX_CHARS: usize = 64;
 /// Published packages have `.env` files and keys for their own tests.
 const DEPENDENCY_DIRS: [&str; 3] = ["node_modules", "site-packages", "vendor"];
+const BUILD_OUTPUT_DIRS: [&str; 14] = [
+    ".next",
+    ".nuxt",
+    ".output",
+    ".svelte-kit",
+    "_build",
+    "_site",
+    "bin",
+    "build",
+    "dist",
+    "html",
+    "out",
+    "public",
+    "static",
+    "target",
+];
 const SETTINGS_EXTENSIONS: [&str; 11] =
     ["", "cfg", "cnf", "conf", "ini", "json", "properties", "toml", "txt", "yaml", "yml"];
 const SECRET_WORDS: [&str; 6] = ["credentials", "kubeconfig", "password", "passwords", "secret", "secrets"];
@@ -87,7 +103,12 @@ impl<'a> Sample<'a> {
     /// Whether the file is a key, or is named like a file of credentials.
     pub(super) fn is_secret(&self) -> bool {
         let path = self.path.to_string_lossy().to_lowercase();
-        let has_secret_word = words(&path).any(|word| SECRET_WORDS.contains(&word));
+        // A build names its files after pages, such as `forgot-password`.
+        let has_secret_word = if self.path.ancestors().skip(1).any(is_build_output) {
+            path.split(['/', '.']).any(|name| SECRET_WORDS.contains(&name))
+        } else {
+            words(&path).any(|word| SECRET_WORDS.contains(&word))
+        };
         credential::is_credential_file(self.path) || (self.is_settings() && has_secret_word) || self.is_private_key()
     }
 
@@ -108,6 +129,10 @@ impl<'a> Sample<'a> {
 
 pub(super) fn is_dependency(path: &Path) -> bool {
     path.iter().any(|name| DEPENDENCY_DIRS.iter().any(|dir| name == *dir))
+}
+
+pub(super) fn is_build_output(dir: &Path) -> bool {
+    BUILD_OUTPUT_DIRS.iter().any(|name| dir.ends_with(name))
 }
 
 fn is_hex_secret(text: &str) -> bool {

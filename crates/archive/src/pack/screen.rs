@@ -3,7 +3,7 @@
 use super::collect::Selection;
 use super::compose::Projects;
 use super::ignored::Ignored;
-use super::private::{Sample, is_dependency};
+use super::private::{Sample, is_build_output, is_dependency};
 use super::refusal::{self, Doubt, Findings};
 use crate::app_toml::AppToml;
 use crate::{ArchiveError, credential};
@@ -13,8 +13,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Below a writable mount, such a directory may be code as well as data, so `app.toml` has to choose.
-const BUILD_OUTPUT_DIRS: [&str; 7] = ["bin", "build", "dist", "out", "public", "static", "target"];
+/// Programs do not keep their data in such files.
+const CODE_EXTENSIONS: [&str; 7] = ["css", "html", "jar", "js", "mjs", "so", "wasm"];
 
 /// A packed secret that only its owner can read.
 pub(super) struct PrivateFile {
@@ -99,7 +99,8 @@ impl<'a> Screen<'a> {
         if is_dir && !is_needed && self.projects.paths.iter().any(leads_to_needed) {
             return true;
         }
-        let is_output = is_dir && (is_dependency(path) || BUILD_OUTPUT_DIRS.iter().any(|dir| path.ends_with(dir)));
+        let is_output =
+            (is_dir && (is_dependency(path) || is_build_output(path))) || has_code(&self.selection.root.join(path));
         if is_needed || is_output || self.ignored.lacks_git {
             if is_blank(&self.selection.root.join(path)) {
                 return true;
@@ -190,6 +191,12 @@ impl<'a> Screen<'a> {
     pub(super) fn into_findings(self) -> Findings {
         self.findings
     }
+}
+
+/// Whether a path is a file of code, or a directory with one at its top.
+fn has_code(path: &Path) -> bool {
+    let is_code = |file: &Path| CODE_EXTENSIONS.iter().any(|it| file.extension().is_some_and(|own| own == *it));
+    is_code(path) || fs::read_dir(path).is_ok_and(|entries| entries.flatten().any(|entry| is_code(&entry.path())))
 }
 
 /// Whether a path is an empty file or directory.

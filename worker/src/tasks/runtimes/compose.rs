@@ -243,7 +243,9 @@ impl Project {
     ) -> Result<(), ProjectError> {
         let uid = rustix::process::geteuid();
         if !uid.is_root() && self.permissions.values().any(|it| it.uid.is_some_and(|owner| owner != uid.as_raw())) {
-            return Err(ProjectError::NeedsRoot("give a file the `owner` in `permissions`"));
+            return Err(ProjectError::NeedsRoot(
+                "give a file the `owner` in `permissions`, which packing sets for a mounted secret; or write permissions.\"FILE\" = { mode = \"600\" } in app.toml",
+            ));
         }
         let adopted = self.adoptee(&adapted.mounts.data)?;
         checks::check_machine(&adapted.model, self, predecessor, adopted.as_deref()).await?;
