@@ -58,12 +58,10 @@ impl<'a> ImagePins<'a> {
         if version.details.pins.contains_key(&claim.name) || version.details.pins.len() >= MAX_PINS_PER_VERSION {
             return reply(existing);
         }
-        let pin = existing.or_else(|| {
-            if claim.proposal.is_empty() {
-                return inherited_pin(app, instance.version, version.version, claim);
-            }
+        let pin = existing.or_else(|| inherited_pin(app, instance.version, version.version, claim)).or_else(|| {
             let may_run = same().any(|version| task.versions().any(|number| number == version.version));
-            may_run.then(|| ImagePin { digests: claim.proposal.clone(), pull: claim.pull })
+            (may_run && !claim.proposal.is_empty())
+                .then(|| ImagePin { digests: claim.proposal.clone(), pull: claim.pull })
         });
         let Some(pin) = pin else { return reply(None) };
         let (app, archive, name) = (app.name.clone(), claim.archive, claim.name.clone());

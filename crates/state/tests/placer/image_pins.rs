@@ -48,6 +48,8 @@ fn first_proposal_wins_and_is_inherited_unless_a_pull_is_newer() {
     let next = query(&fixture, 10);
     assert_eq!(claim(&mut fixture, &ImageClaim { pull: 1, ..next.clone() }), None);
     assert_eq!(claim(&mut fixture, &ImageClaim { inherits: false, ..next.clone() }), None);
+    // A site that has kept another image announces it.
+    assert_eq!(claim(&mut fixture, &ImageClaim { proposal: vec![Digest([3; 32])], ..next.clone() }), Some(1));
     assert_eq!(claim(&mut fixture, &next), Some(1));
 }
 

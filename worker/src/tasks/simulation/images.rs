@@ -62,7 +62,7 @@ fn resolve_tags(world: &mut World, site: usize) {
         let query = ImageClaim { task, archive, name, pull, inherits: true, proposal: Vec::new() };
         let propose = |image| ImageClaim { proposal: vec![image], ..query.clone() };
         if let Some(image) = world.memory.images.choices.get(&key).copied() {
-            claim(world, node, &propose(image));
+            claim(world, node, &ImageClaim { inherits: false, ..propose(image) });
         } else {
             let is_lost = world.memory.had_restore && !is_pinned(world, &spec);
             let mut release = Digest([0; 32]);

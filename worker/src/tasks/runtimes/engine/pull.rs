@@ -68,6 +68,15 @@ struct Record {
 }
 
 impl Record {
+    /// The pin that [`share_images`] gives this record's copy for another archive.
+    fn shared_pin(&self, archive: &Path) -> String {
+        archive_tag(archive, &format!("{:?} {}", self.reference, self.name))
+    }
+
+    pub(super) fn is_shared(&self, archives: &Path) -> bool {
+        self.pin == self.shared_pin(&archives.join(&self.archive))
+    }
+
     const fn is_from_registry(&self) -> bool {
         self.id.is_some() || self.pull.is_some()
     }
@@ -324,7 +333,7 @@ pub(crate) fn share_images(archives: &Path, from: Digest, to: Digest) -> std::io
     mark_used(archives, &archive);
     let mut records = Record::read_all(archives).into_iter().filter(|it| it.archive == from && !it.is_download);
     records.try_for_each(|record| {
-        let pin = archive_tag(&archives.join(&archive), &format!("{:?} {}", record.reference, record.name));
+        let pin = record.shared_pin(&archives.join(&archive));
         Record { archive: archive.clone(), pin, ..record }.write(archives)
     })
 }

@@ -229,7 +229,9 @@ pub(crate) fn recorded_claims(archives: &Path, task: &TaskId, archive: Digest) -
     };
     let claim = |record: Record| {
         let (proposal, pull) = (vec![record.digest()?], record.pull.unwrap_or(0));
-        Some(ImageClaim { task: task.clone(), archive, name: record.name, pull, inherits: false, proposal })
+        // A version that has taken over without a restart keeps the pin of the one before, which this site may lack.
+        let inherits = record.is_shared(archives);
+        Some(ImageClaim { task: task.clone(), archive, name: record.name, pull, inherits, proposal })
     };
     Record::read_all(archives).into_iter().filter(is_wanted).filter_map(claim).collect()
 }
