@@ -84,6 +84,9 @@ requests! {
         /// The retention: an age (`7d`), a size (`1GiB`), a number of records, `consumed`, or `all`.
         #[serde(deserialize_with = "required_text_or_number")]
         pub keep: String,
+        /// Only checks the change, and fails as the change would.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub dry_run: bool,
     }
 
     /// New offsets of a consumer group.

@@ -113,7 +113,8 @@ pub fn apply<'a>(
         }
         let level = check_feature_level(client, required_level(file, args).max(apps.adoption_level())).await?;
         apps.find_versions(client).await?;
-        let plan = Plan::build(client, file, &apps, args, level).await?;
+        let mut plan = Plan::build(client, file, &apps, args, level).await?;
+        plan.report.topic_dangers = preview::topic_dangers(client, &plan.topics).await;
         remote.print(&plan.report, Report::print)?;
         for warning in &plan.warnings {
             warn(Some(warning));
@@ -134,7 +135,7 @@ pub fn apply<'a>(
             match step {
                 TopicStep::Create(name, topic) => client.call(topics::CREATE, [&name]).body(&topic).await?,
                 TopicStep::SetRetention(name, keep) => {
-                    client.call(topics::SET_RETENTION, [&name]).body(&Retention { keep }).await?
+                    client.call(topics::SET_RETENTION, [&name]).body(&Retention { keep, dry_run: false }).await?
                 }
             };
         }

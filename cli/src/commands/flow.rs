@@ -162,7 +162,7 @@ fn print_dry_run(instance: &Instance) -> anyhow::Result<()> {
     for (heading, warning) in warnings(instance) {
         output::line(&format!("{heading}: {warning}"))?;
     }
-    for danger in instance.plan.iter().flat_map(plan::describe_dangers) {
+    for danger in instance.plan.iter().flat_map(|it| plan::describe_dangers(&it.dangers)) {
         output::line(&danger)?;
     }
     failover::print(instance);

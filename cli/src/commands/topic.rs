@@ -67,7 +67,7 @@ async fn update(remote: &Remote, topic: String, keep: String) -> anyhow::Result<
     let dropped_offsets =
         |topic: &topics::Topic| topic.offsets.iter().map(|part| u128::from(part.end - part.records)).sum::<u128>();
     let before = remote.api.call(topics::SHOW, [&topic]).await?;
-    let response = remote.api.call(topics::SET_RETENTION, [&topic]).body(&Retention { keep }).await?;
+    let response = remote.api.call(topics::SET_RETENTION, [&topic]).body(&Retention { keep, dry_run: false }).await?;
     remote.print(&response, |_| output::line(&format!("changed the retention of topic '{topic}'")))?;
     output::message(&match remote.api.call(topics::SHOW, [&topic]).await {
         // The leader applies age-based retention asynchronously, so the count is not known yet.

@@ -74,13 +74,13 @@ fn describe_effects(plan: &InstancePlan) -> Vec<String> {
     if effects.is_empty() {
         effects.push("affects no task".to_owned());
     }
-    effects.extend(describe_dangers(plan));
+    effects.extend(describe_dangers(&plan.dangers));
     effects
 }
 
 /// Describes each danger of a plan, with the flag that accepts it.
-pub(crate) fn describe_dangers(plan: &InstancePlan) -> impl Iterator<Item = String> {
-    plan.dangers.iter().map(|danger| format!("needs --{}: {}", danger.consent, output::sanitize(&danger.text)))
+pub(crate) fn describe_dangers(dangers: &[longshore_api::Danger]) -> impl Iterator<Item = String> {
+    dangers.iter().map(|danger| format!("needs --{}: {}", danger.consent, output::sanitize(&danger.text)))
 }
 
 /// Describes the tasks that a change of labels separates from the providers in their site, for each service.

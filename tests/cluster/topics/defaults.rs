@@ -69,6 +69,8 @@ fn a_retention_that_drops_records_needs_purge() {
             assert!(refused.status.code() == Some(4) && stderr(&refused).contains("--purge"), "{keep}: {refused:?}");
         }
     }
+    let planned = apply("2", &["--dry-run"]);
+    assert!(planned.status.success() && format!("{planned:?}").contains("needs --purge: topic 'sales'"), "{planned:?}");
     assert!(cli.get("/v1/topics/another").is_err(), "a refused file changes nothing");
     for keep in ["3", "1MiB", "7d", "all"] {
         cli.text(&["topic", "update", "sales", "--keep", keep]);

@@ -192,8 +192,7 @@ impl Plan {
             match keep.filter(|keep| *keep != current.keep) {
                 Some(keep) => {
                     self.record_change("update", "topic", name, vec![field_change("keep", &current.keep, &keep)]);
-                    // This step can be refused, so it precedes the others.
-                    self.topics.insert(0, TopicStep::SetRetention(name.clone(), keep));
+                    self.topics.push(TopicStep::SetRetention(name.clone(), keep));
                 }
                 None => self.report.unchanged += 1,
             }

@@ -1,13 +1,15 @@
 //! Asks the cluster by dry runs which tasks the steps of `apply` restart, end and start.
 
 use super::entry::FlowEntry;
+use super::plan::TopicStep;
 use crate::common::apps::describe_archive;
 use crate::common::instance::describe_pending_groups;
 use crate::common::plan;
 use crate::common::warnings::describe_missing_runtime;
-use longshore_api::Client;
 use longshore_api::apps::PlannedArchive;
 use longshore_api::instances::{self, Instance, InstancePlan, StartFlow, UpdateInstance};
+use longshore_api::topics::{self, Retention};
+use longshore_api::{Client, Danger, Refusal};
 
 /// What the cluster says about one step.
 #[derive(Default)]
@@ -69,4 +71,19 @@ fn target(entry: &FlowEntry<'_>) -> anyhow::Result<(Option<u32>, Option<PlannedA
         Some(version) => (Some(*version), None),
         None => (None, Some(describe_archive(&archive.manifest, archive.sha256.clone(), &archive.details)?)),
     })
+}
+
+/// Asks the cluster which changes of retention it would refuse. Any other error is left to the real request.
+pub(super) async fn topic_dangers(client: &Client, steps: &[TopicStep]) -> Vec<Danger> {
+    let client = client.with_confirmation(|_| Box::pin(async { false }));
+    let mut dangers = Vec::new();
+    for step in steps {
+        if let TopicStep::SetRetention(name, keep) = step
+            && let Err(error) =
+                client.call(topics::SET_RETENTION, [name]).body(&Retention { keep: keep.clone(), dry_run: true }).await
+        {
+            dangers.extend(error.refusal().into_iter().flat_map(Refusal::dangers).cloned());
+        }
+    }
+    dangers
 }

@@ -26,6 +26,9 @@ pub(super) struct Report {
     /// Only a dry run asks the workers for these.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) adoptions: Vec<super::projects::Adoption>,
+    /// The dangers of the changes of topics. Those of an instance are in its plan.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) topic_dangers: Vec<Danger>,
 }
 
 /// One printed entry of the plan: an `action`, such as `start`, on a resource of some `kind`, such as `instance`.
@@ -65,7 +68,8 @@ impl Report {
     }
 
     pub(super) fn dangers(&self) -> Vec<Danger> {
-        self.changes.iter().flat_map(|change| &change.plan).flat_map(|plan| plan.dangers.clone()).collect()
+        let of_instances = self.changes.iter().flat_map(|change| &change.plan).flat_map(|plan| &plan.dangers);
+        of_instances.chain(&self.topic_dangers).cloned().collect()
     }
 
     /// Prints each change with its fields and its effect on tasks, then the totals.
@@ -86,6 +90,7 @@ impl Report {
             }
             delays.iter().try_for_each(|delay| output::line(&format!("    {delay}")))?;
         }
+        plan::describe_dangers(&self.topic_dangers).try_for_each(|danger| output::line(&danger))?;
         for WaitingRollout { instance, waits_for } in &self.waiting {
             let state = if *waits_for == UnsettledReason::Window {
                 "is waiting for its window"

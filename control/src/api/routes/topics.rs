@@ -65,7 +65,11 @@ async fn set_retention(api: Api, input: Input<1, (), Retention>) -> Result<Topic
         );
         consents.check([Danger::new(Consent::Purge, text)])?;
     }
-    commit(&api, TopicCommand::SetRetention { topic: name.clone(), keep }).await?;
+    if input.body.dry_run {
+        crate::consensus::audit::mark_audited();
+    } else {
+        commit(&api, TopicCommand::SetRetention { topic: name.clone(), keep }).await?;
+    }
     Ok(TopicName { name })
 }
 
