@@ -73,23 +73,22 @@ impl DataRecorder<'_> {
 
     /// Lets tasks that are placed on a worker start without the data that it was known to have.
     pub(crate) fn accept_empty_data(&mut self, node: NodeId) {
-        if self.nodes.level() >= SAFE_DEFAULTS {
-            self.release_data_of_left_groups(node);
+        let all = Vec::from_iter(self.locations.known_data_on(node).map(|(key, _)| key.clone()));
+        let mut left = all.clone();
+        left.retain(|(_, name, app)| {
+            self.nodes.level() >= SAFE_DEFAULTS && self.has_left_group(&(name.clone(), app.clone(), node))
+        });
+        // These pins would keep both the worker's old group and its new one from starting a task.
+        for key in &left {
+            self.locations.unpin(&key.1, node);
+            if let Some(known) = self.locations.known.get_mut(key) {
+                known.is_released = true;
+            }
         }
-        let unused = self.locations.known_data_on(node).filter(|((_, name, _), _)| self.tasks.at(name, node).is_none());
-        for key in unused.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            self.locations.known.remove(&key);
-        }
-    }
-
-    /// Releases the pins that would keep both a worker's old group and its new one from starting a task.
-    fn release_data_of_left_groups(&mut self, node: NodeId) {
-        for (_, name, app) in Vec::from_iter(self.locations.known_data_on(node).map(|(key, _)| key.clone())) {
-            if self.has_left_group(&(name.clone(), app.clone(), node)) {
-                self.locations.unpin(&name, node);
-                if let Some(known) = self.locations.known.get_mut(&(node, name, app)) {
-                    known.is_released = true;
-                }
+        // After a change of labels, the operator was asked only about the data of those groups.
+        for key in if left.is_empty() { all } else { left } {
+            if self.tasks.at(&key.1, node).is_none() {
+                self.locations.known.remove(&key);
             }
         }
     }
