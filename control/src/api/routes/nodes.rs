@@ -6,7 +6,7 @@ mod settings;
 
 use crate::api::middleware::site::Site;
 use crate::api::views::interruptions::Interruptions;
-use crate::api::views::read::parse_selector;
+use crate::api::views::read::{parse_selector, scan};
 use crate::api::views::{status, summary};
 use crate::api::{Api, Routes, views};
 use crate::clock::now_ms;
@@ -119,7 +119,7 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<nodes::Node, Probl
     let Input { path: [node], query, .. } = input;
     let state = site.view(api.read(query.consistency).await?);
     let node = state.nodes().find_node(&node)?;
-    let interruptions = Interruptions::of_drain(&state, &[node.id]).on(node.id);
+    let interruptions = scan(|| Interruptions::of_drain(&state, &[node.id])).on(node.id);
     Ok(nodes::Node { interruptions, ..api.describe_node(&state, node) })
 }
 

@@ -2,7 +2,7 @@
 
 use crate::api::middleware::site::Site;
 use crate::api::views::interruptions::Interruptions;
-use crate::api::views::read::parse_selector;
+use crate::api::views::read::{parse_selector, scan};
 use crate::api::views::tasks::{describe, effective_state, filter_by_instance_and_node, health, sorted};
 use crate::api::views::{changes, delivery, status, summary};
 use crate::api::{Api, Context, Routes};
@@ -173,7 +173,7 @@ async fn show(api: Api, input: Input<1, ReadQuery>) -> Result<tasks::Task, Probl
     let state = site.view(api.read(query.consistency).await?);
     let task = state.flows().find_task(&state.nodes().resolve_task(&task)?)?;
     let mut description = describe(&api, &state, task);
-    description.interruptions = Interruptions::of_stop(&state, &[task]).on(task.node);
+    description.interruptions = scan(|| Interruptions::of_stop(&state, &[task])).on(task.node);
     // These are asked for, not reported: they are then never stale, and cost no log entry.
     if matches!(
         effective_state(&api, &state, task),
@@ -203,7 +203,7 @@ async fn interrupt(
     let command = command(task.clone());
     let mut interruptions = Vec::new();
     if let Some(task) = before.flows().task(&task) {
-        let mut effects = Interruptions::of_stop(&before, &[task]);
+        let mut effects = scan(|| Interruptions::of_stop(&before, &[task]));
         if let (Command::RestartTask(id), Some(reason)) = (&command, before.flows().restart_obstacle(task)) {
             let text = format!("the task '{id}' would not start again, because {reason}");
             effects.dangers.push(Danger::new(Consent::Force, text));

@@ -88,7 +88,7 @@ pub(super) async fn update_all(
 /// Returns what a change interrupts, if it is a drain.
 fn interruptions(api: &Context, workers: &[NodeId], change: &NodeUpdate) -> Interruptions {
     if change.state == Some(nodes::WantedState::Drained) {
-        Interruptions::of_drain(&api.group.state(), workers)
+        scan(|| Interruptions::of_drain(&api.group.state(), workers))
     } else {
         Interruptions::default()
     }

@@ -138,7 +138,7 @@ fn check_revocable<'a>(state: &State, machine: &[&'a Node]) -> Result<&'a Node, 
     let worker = match machine {
         [worker] if !worker.is_control() => worker,
         _ => {
-            let message = "--revoke is for workers. A control node's disk has every key and secret: see \"After a leak\" in the manual's page on credentials. To lock out only a worker of that name, give its short id";
+            let message = "--revoke is for workers. A control node's disk has every key and secret: see \"After a leak\" in the manual's reference on access. To lock out only a worker of that name, give its short id";
             return Err(Failure::new(Code::Invalid, message));
         }
     };
