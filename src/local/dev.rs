@@ -8,10 +8,10 @@ mod sites;
 mod topics;
 
 use crate::run::{SHUTDOWN_TIMEOUT, Signals, force_exit};
-use longshore_api::Client;
 use longshore_api::dashboard::{CREATE_LINK, NewLink};
 use longshore_api::instances::{self, InstanceState};
 use longshore_api::nodes::{LIST, NodeState, NodeUpdate, UPDATE};
+use longshore_api::{Client, Consent, Consents};
 use longshore_archive::{PackOptions, pack};
 use longshore_cli::args::app::Deploy;
 use longshore_cli::args::flow::Start;
@@ -101,7 +101,10 @@ async fn run_workload(
     apply_file: Option<(ApplyFile, Apps)>,
     timeout: Duration,
 ) -> anyhow::Result<()> {
+    // `dev` has no flags for consents, and only a deletion is worth a question in a trial.
+    let consents = Consents::default().with(Consent::Empty, true).with(Consent::Force, true);
     let client = Client::new(nodes.api())?.with_timeout(timeout);
+    let client = client.with_consents(consents).with_confirmation(output::accept_dangers);
     wait_until_ready(&client, args, timeout).await?;
     apply_labels(&client, args).await?;
     if !args.once {
