@@ -12,6 +12,7 @@ use std::sync::Arc;
 /// A directory is polled while a process runs. Most apps write at once, so the interval starts short, and then doubles.
 const INITIAL_POLL_INTERVAL_MS: u64 = 250;
 const MAX_POLL_INTERVAL_MS: u64 = 10_000;
+const MAX_LEASED_POLL_INTERVAL_MS: u64 = 1000;
 /// How long a stopped task stays in the reports if it has written its first files on its way out.
 const LAST_REPORT_MS: u64 = 3000;
 
@@ -51,7 +52,7 @@ impl DataWatch {
         if self.deadline(machine).is_some_and(|deadline| deadline <= now) {
             // A task with a lease would fail over without the files of which the cluster has not heard.
             let is_urgent = machine.spec().exclusive && machine.spec().partitions.is_empty() && !self.has_seen_files;
-            let longest_ms = if is_urgent { INITIAL_POLL_INTERVAL_MS } else { MAX_POLL_INTERVAL_MS };
+            let longest_ms = if is_urgent { MAX_LEASED_POLL_INTERVAL_MS } else { MAX_POLL_INTERVAL_MS };
             self.interval_ms = (self.interval_ms * 2).clamp(INITIAL_POLL_INTERVAL_MS, longest_ms);
             self.next_poll = now + self.interval_ms;
             let may_be_spool = self.has_seen_files && machine.spec().data.policy != DataPolicy::Pinned;
