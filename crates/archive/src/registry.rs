@@ -5,7 +5,7 @@ mod failure;
 pub use failure::PullFailure;
 
 pub const DOCKER_HUB: &str = "docker.io";
-const DOCKER_HUB_ALIASES: [&str; 2] = ["index.docker.io", "registry-1.docker.io"];
+pub const DOCKER_HUB_ALIASES: [&str; 2] = ["index.docker.io", "registry-1.docker.io"];
 
 /// Returns the host of the registry that has this image.
 pub fn host_of(image: &str) -> String {

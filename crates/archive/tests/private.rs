@@ -126,6 +126,17 @@ fn an_ignored_file_that_looks_private_is_refused_under_each_kind_of_rule() {
 }
 
 #[test]
+fn a_password_below_an_ignored_directory_is_refused() {
+    if !has_executables(&["git"]) {
+        return;
+    }
+    let settings = ("instance/db.yml", "password: k3Xq9vUlm7Tz2Lw8\n");
+    let checkout = Checkout::new(&[("app.toml", EXEC_APP), (".gitignore", "instance/"), settings]);
+    checkout.git("init");
+    assert!(checkout.refusal().contains("'instance/db.yml', which looks private"));
+}
+
+#[test]
 fn ignored_build_outputs_and_tracked_files_are_packed() {
     if !has_executables(&["git"]) {
         return;

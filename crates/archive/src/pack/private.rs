@@ -104,7 +104,7 @@ impl<'a> Sample<'a> {
     pub(super) fn is_secret(&self) -> bool {
         let path = self.path.to_string_lossy().to_lowercase();
         // A build names its files after pages, such as `forgot-password`.
-        let has_secret_word = if self.path.ancestors().skip(1).any(is_build_output) {
+        let has_secret_word = if self.is_in_build_output() {
             path.split(['/', '.']).any(|name| SECRET_WORDS.contains(&name))
         } else {
             words(&path).any(|word| SECRET_WORDS.contains(&word))
@@ -112,10 +112,17 @@ impl<'a> Sample<'a> {
         credential::is_credential_file(self.path) || (self.is_settings() && has_secret_word) || self.is_private_key()
     }
 
-    /// Whether the file has one machine's own settings, or settings with a password.
+    /// Whether the file is named like one machine's own settings.
     pub(super) fn is_local(&self) -> bool {
-        let is_settings = self.is_settings() || self.has_word(&["config", "settings"]);
-        self.has_word(&LOCAL_WORDS) || (is_settings && contains_credential(&self.text))
+        self.has_word(&LOCAL_WORDS)
+    }
+
+    pub(super) fn has_password(&self) -> bool {
+        (self.is_settings() || self.has_word(&["config", "settings"])) && contains_credential(&self.text)
+    }
+
+    pub(super) fn is_in_build_output(&self) -> bool {
+        self.path.ancestors().skip(1).any(is_build_output)
     }
 
     fn is_settings(&self) -> bool {

@@ -147,11 +147,13 @@ impl<'a> Screen<'a> {
         }
     }
 
-    /// Only a file that is ignored by itself is judged by its settings: a build's output has hashes and texts for forms.
+    /// A build's output is not judged by its settings, because it has hashes and texts for forms.
     pub(super) fn is_ignored_and_private(&self, file: &Sample<'_>, ignored: &Ignored) -> bool {
         ignored.entries_of(file.path).next().is_some_and(|entry| {
             let is_hidden = file.is_owner_only() && self.is_mode_significant;
-            is_hidden || file.is_secret() || (entry == file.path && file.is_local())
+            let is_itself = entry == file.path;
+            let has_password = (is_itself || !file.is_in_build_output()) && file.has_password();
+            is_hidden || file.is_secret() || has_password || (is_itself && file.is_local())
         })
     }
 
