@@ -37,6 +37,8 @@ fn a_failed_service_runs_no_more_often_than_its_policy_says_even_after_a_power_c
     };
     wait_until_given_up(&fleet);
     assert_eq!(runs(&fleet), "migrate sync sync");
+    let drain = fleet.cli.run(&["node", "drain", "worker-1"]);
+    assert!(drain.status.code() == Some(4) && format!("{drain:?}").contains("will run again"), "{drain:?}");
 
     fleet.worker.kill();
     drop(TaskReaper(fleet.single.dir.path().to_owned()));

@@ -34,6 +34,16 @@ impl Interruptions {
             let text = format!("the failed job {job} will run again, unless you run `longshore task stop {job}` first");
             Danger::new(Consent::Force, text)
         }));
+        // It may be a migration with `restart: "no"`, which the next start runs again.
+        for task in tasks.iter().filter(|task| task.should_run()) {
+            if let Some(failure) = task.deployment_status().and_then(|status| status.service_failure.as_ref())
+                && failure.exit_code.is_some_and(|code| code != 0)
+                && task.down_services().contains(&failure.service)
+            {
+                let text = format!("the failed service '{}' of {} will run again", failure.service, task.id);
+                result.dangers.push(Danger::new(Consent::Force, text));
+            }
+        }
         result
     }
 
