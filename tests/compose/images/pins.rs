@@ -78,3 +78,36 @@ fn a_container_keeps_its_volume_and_gets_a_new_image_only_by_a_pull() {
     fleet.wait_task(|task| task["reason"].to_string().contains("%2Fstate in the task's data is not a directory"));
     fleet.stop();
 }
+
+#[test]
+fn an_image_that_moves_its_volume_starts_no_empty_database() {
+    let Some(fleet) = Fleet::start() else { return };
+    for (tag, path) in [(16, "/pg/data"), (18, "/pg")] {
+        fleet.engine.shell(&format!("docker commit -c 'VOLUME {path}' $(docker create box:1 sh) pg:{tag}"));
+    }
+    let command = "init: true, command: sh -c 'mkdir -p /pg/data; echo x >> /pg/data/rows; exec sleep 900'";
+    let project = |tag, more| format!("services: {{db: {{image: 'pg:{tag}', {command}, volumes: [{more}]}}}}");
+    assert_applied(fleet.apply(&[("compose.yaml", &project(16, ""))], &[]), true, &[]);
+    let process = fleet.process("db");
+    assert_applied(fleet.apply(&[("compose.yaml", &project(18, ""))], &[]), false, &["anonymous/db/%2Fpg%2Fdata"]);
+    assert_eq!(fleet.process("db"), process);
+    assert_applied(fleet.apply(&[("compose.yaml", &project(18, "/pg/data"))], &[]), true, &[]);
+    assert_eq!(fleet.exec("db", "wc -l < /pg/data/rows"), "2");
+    fleet.stop();
+}
+
+#[test]
+fn a_pull_that_fails_is_no_success_on_an_image_that_was_pulled_by_hand() {
+    if !has_executables(&["docker-registry", "nsenter"]) {
+        return;
+    }
+    let Some(fleet) = Fleet::start() else { return };
+    let registry = start_registry(&fleet.engine);
+    push(&fleet.engine, "first");
+    fleet.engine.shell(&format!("docker pull {IMAGE}"));
+    drop(registry);
+    let project = format!("services: {{web: {{image: '{IMAGE}', init: true, command: sleep 900}}}}");
+    assert_applied(fleet.apply(&[("compose.yaml", &project)], &[]), true, &[]);
+    assert_applied(fleet.apply(&[], &["--pull"]), false, &["cannot get the image"]);
+    fleet.stop();
+}

@@ -223,6 +223,9 @@ impl Project {
             if let Some(conflicts) = &adapted.mounts.conflicts {
                 return Err(ProjectError::ConflictingFiles(conflicts.clone()));
             }
+            if let Some(volume) = adapted.mounts.find_replaced_volume() {
+                return Err(ProjectError::ReplacedVolume(volume));
+            }
             // This comes after the images, because a pull can take hours.
             self.check_start(plan, &adapted, predecessor).await?;
             adapted.mounts.record_names()?;

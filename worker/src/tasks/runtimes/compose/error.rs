@@ -51,6 +51,10 @@ pub(crate) enum ProjectError {
         "it would start empty beside the data of project '{project}'{cause}; set adopt = \"{project}\" to use that data, or give the app and its instance another name"
     )]
     BesideData { project: String, cause: String },
+    #[error(
+        "a service would get an empty volume instead of {0} in its data; list the old path in its `volumes` to keep that mounted, or put a named volume at the new path to start empty"
+    )]
+    ReplacedVolume(PathBuf),
     #[error("its adoption is not finished; start the worker, and let it finish or undo the adoption first")]
     ExportDuringAdoption,
     #[error("{} has files; choose a new or empty directory", .0.display())]

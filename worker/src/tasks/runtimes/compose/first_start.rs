@@ -32,6 +32,9 @@ impl Project {
         if has_no_data(&new.mounts.data) {
             return self.start_empty(plan, new).await;
         }
+        if let Some(volume) = new.mounts.find_replaced_volume() {
+            return Err(ProjectError::ReplacedVolume(volume));
+        }
         if let Some(name) = &self.adopt
             && !self.has_adopted()
             && self.find_hand_run(name).await?.is_some_and(|old| !old.containers.is_empty())

@@ -168,6 +168,20 @@ impl Mounts {
             .map(|paths| format!("keeps {paths} in its data directory, which it no longer mounts"))
     }
 
+    /// Returns a service's anonymous volume that has files, if the service would get a new one instead, as when its
+    /// image has moved a `VOLUME`. Blocks.
+    pub(super) fn find_replaced_volume(&self) -> Option<PathBuf> {
+        let is_new = |source: &&PathBuf| source.starts_with(ANONYMOUS_DIR) && !self.data.join(source).exists();
+        let mut earlier = self
+            .sources
+            .iter()
+            .filter(is_new)
+            .flat_map(|new| new.parent())
+            .flat_map(|dir| list_dir(&self.data.join(dir)));
+        let left = earlier.find(|path| !self.sources.iter().any(|source| path.ends_with(source)) && has_files(path))?;
+        Some(left.strip_prefix(&self.data).ok()?.to_owned())
+    }
+
     fn find_omitted(&self, model: &Model, launch: &LaunchSpec) -> Vec<String> {
         let socket = launch.path_in("LONGSHORE_SOCKET");
         let is_elsewhere = |path: &Path| {

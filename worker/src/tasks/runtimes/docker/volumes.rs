@@ -4,6 +4,7 @@
 //! as root, so a volume that is one is refused.
 
 use super::Container;
+use crate::budget::list_dir;
 use crate::tasks::runtimes::engine::Error;
 use crate::users::UnixIdentity;
 use serde_json::{Value, json};
@@ -36,6 +37,7 @@ impl Volumes {
 
     /// Creates the missing volumes with the image's files, as the engine would, and adds the mounts to `config`.
     pub(super) async fn provide(&self, container: &Container, config: &mut Value) -> Result<(), Error> {
+        self.as_user(&container.user, |data| self.check_none_replaced(data))?;
         let mut mounts = Vec::new();
         for target in &self.targets {
             let path = relative_path(target);
@@ -49,6 +51,20 @@ impl Volumes {
             all.append(&mut mounts);
         }
         Ok(())
+    }
+
+    /// An image that has moved a volume would start empty beside its data.
+    fn check_none_replaced(&self, data: &Path) -> io::Result<()> {
+        let wanted = Vec::from_iter(self.targets.iter().map(|target| data.join(relative_path(target))));
+        let is_left =
+            |path: &PathBuf| !path.ends_with(PARTIAL_DIR) && !wanted.contains(path) && list_dir(path).next().is_some();
+        match list_dir(&data.join(VOLUMES_DIR)).find(is_left) {
+            Some(left) if wanted.iter().any(|path| !path.exists()) => Err(io::Error::other(format!(
+                "the image has a new volume instead of {VOLUMES_DIR}/{} in the task's data; move that, or give the data up with `longshore data remove`",
+                left.file_name().unwrap_or_default().display()
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Fails unless each volume is a real directory. The result changes whenever a volume is replaced.

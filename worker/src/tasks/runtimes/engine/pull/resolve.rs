@@ -6,7 +6,7 @@ use crate::tasks::runtimes::engine::choice::{Choice, choice_path};
 use crate::tasks::runtimes::engine::pull_error::failure_of;
 use crate::tasks::runtimes::engine::{Error, PinClient, elements};
 use longshore_archive::image::{OWN_ARCHITECTURE, architecture_of};
-use longshore_archive::registry::{PullFailure, is_same_repository, repository_of};
+use longshore_archive::registry::{DOCKER_HUB, PullFailure, host_of, is_same_repository, repository_of};
 use longshore_wire::image::{ImageClaim, ImagePin, MAX_PIN_DIGESTS, split_reference};
 use longshore_wire::{Digest, TaskId};
 use serde_json::Value;
@@ -98,6 +98,8 @@ impl Pull<'_> {
             && !is_from_registry
             && let Ok(found) = self.find_by_name(name, PullPolicy::Never).await
             && !self.has_pulled(&found.image)
+            // Only the containerd image store gives a digest to a local build, whose name then has no registry.
+            && (found.digests.is_empty() || (host_of(name) == DOCKER_HUB && self.engine.store().await.is_containerd))
         {
             return Ok(found);
         }
