@@ -83,7 +83,9 @@ fn a_container_supports_the_full_task_lifecycle() {
     }
     wait_logs(&cli, &[task, "--run", "3"], "start 3 in a container on worker-1\n");
     wait_logs(&cli, &[task, "--run", "3"], "goodbye\n");
-    wait_for("the app's removal", || cli.try_json(&["app", "remove", "container"]));
+    for app in ["container", "probe"] {
+        wait_for("the app's removal", || cli.try_json(&["app", "remove", app]));
+    }
     engine.wait_output("docker images -q", "");
 }
 

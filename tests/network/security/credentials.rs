@@ -22,7 +22,9 @@ fn issue_secret(cluster: &Cluster, arguments: &[&str]) -> String {
     let output = cluster.cli(0).run(arguments);
     assert!(output.status.success(), "{arguments:?}: {}", stderr(&output));
     let secret = String::from_utf8(output.stdout.clone()).unwrap();
-    assert_eq!(secret.trim().len(), 68, "standard output should contain only the secret: {secret}");
+    // A control node's secret also carries the keys of the secrets.
+    let is_secret = secret.trim().split('.').all(|part| part.len() == 68);
+    assert!(is_secret, "standard output should contain only the secret: {secret}");
     assert!(!stderr(&output).contains(secret.trim()), "standard error must not contain the secret");
     secret
 }

@@ -298,8 +298,7 @@ fn leader_encrypts_a_webhook_stored_at_feature_level_5() {
     assert!(is_plain());
     old.kill();
     cluster.controls[0].start(&[]);
-    cluster.controls[0].wait_log(&["a webhook is now encrypted"]);
-    assert!(!is_plain());
+    wait_for("the webhook's encryption", || if is_plain() { Err("it is plain".to_owned()) } else { Ok(()) });
     let testing = cli.spawn(&["webhook", "test", "ops"]);
     receiver.set_nonblocking(true).unwrap();
     let (stream, _) = wait_for("the webhook request", || receiver.accept().map_err(|error| error.to_string()));
