@@ -45,13 +45,14 @@ const ANNOUNCING_ENDINGS: [&str; 4] = ["password", "passwd", "passphrase", "auth
 /// The values of switches, such as `AUTH_ENABLED`.
 const SWITCHES: [&str; 6] = ["true", "false", "yes", "no", "on", "off"];
 /// A file whose name ends with one of these is a credential as a whole.
-const KEY_FILE_ENDINGS: [&str; 17] = [
+const KEY_FILE_ENDINGS: [&str; 18] = [
     ".git-credentials",
     ".htpasswd",
     ".jks",
     ".key",
     ".keystore",
     ".netrc",
+    ".npmrc",
     ".p12",
     ".pfx",
     ".pgpass",

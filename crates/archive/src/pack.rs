@@ -268,7 +268,7 @@ pub fn pack_with_progress(
     let (json, size) = encode_for_size(&mut manifest, &limits)?;
     let meter = Meter::new(PackPhase::Writing, manifest.files.iter().map(layout::content_len).sum(), on_progress);
     let digest = write_archive(dir, (&libraries, &images), (&json, &manifest.files), meter, out)?;
-    warnings.extend(warnings::find(&selection.root, &manifest, &findings.unused_private));
+    warnings.extend(warnings::find(&selection.root, &manifest));
     Ok(PackReport {
         manifest,
         digest,

@@ -116,13 +116,9 @@ fn empty_directories_are_preserved_and_need_no_newer_worker() {
 
 #[test]
 fn suspicious_files_produce_warnings() {
-    for (path, content, mode, expected) in [
-        (".env", "PIN=1", 0o644, "looks private"),
-        ("web/.env.local", "PIN=1", 0o644, "looks private"),
-        ("server.key", "key", 0o600, "looks private"),
-        ("run", "#!/bin/sh\r\n", 0o755, "CRLF"),
-        ("bin/helper", "\u{feff}#!/bin/sh\n", 0o755, "byte order mark"),
-    ] {
+    for (path, content, mode, expected) in
+        [("run", "#!/bin/sh\r\n", 0o755, "CRLF"), ("bin/helper", "\u{feff}#!/bin/sh\n", 0o755, "byte order mark")]
+    {
         let project = Project::new();
         project.write(".env.example", "PIN=", 0o644);
         project.write(path, content, mode);

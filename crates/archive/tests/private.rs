@@ -126,6 +126,18 @@ fn an_ignored_file_that_looks_private_is_refused_under_each_kind_of_rule() {
 }
 
 #[test]
+fn a_credential_that_git_does_not_track_is_refused() {
+    for path in [".env", "web/.env.local", "server.key", ".npmrc"] {
+        let checkout = Checkout::new(&[("app.toml", EXEC_APP), (".env.example", "PIN="), (path, "PIN=1")]);
+        assert!(checkout.refusal().starts_with(&format!("the app has '{path}', which looks private")), "{path}");
+    }
+    if has_executables(&["git"]) {
+        let checkout = Checkout::new(&[("app.toml", EXEC_APP), (".gitignore", "*.txt"), ("token.txt", "abc")]);
+        assert!(checkout.refusal().contains("'token.txt', which looks private"));
+    }
+}
+
+#[test]
 fn a_password_below_an_ignored_directory_is_refused() {
     if !has_executables(&["git"]) {
         return;

@@ -47,10 +47,7 @@ impl Ignored {
     fn ask(&mut self, dir: &Path, top: &Path) -> io::Result<()> {
         let (path, empty) = (self.root.join(dir), tempfile::tempdir()?);
         let git = |work_tree: Option<&Path>| {
-            let mut command = Command::new("git");
-            command.current_dir(&path).stdin(Stdio::null());
-            // A hook has these set for the top of its own repository.
-            command.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
+            let mut command = git_in(&path);
             if let Some(work_tree) = work_tree {
                 command.env("GIT_DIR", empty.path()).env("GIT_WORK_TREE", work_tree);
             }
@@ -74,10 +71,26 @@ impl Ignored {
         Err(io::Error::other("cannot ask git what it ignores; see whether `git status` works there"))
     }
 
+    /// Whether a file is in a repository's index.
+    pub(super) fn is_tracked(&self, path: &Path) -> bool {
+        let path = self.root.join(path);
+        let Some((dir, name)) = path.parent().zip(path.file_name()) else { return false };
+        let listed = git_in(dir).args(["--literal-pathspecs", "ls-files", "--error-unmatch", "--"]).arg(name).output();
+        listed.is_ok_and(|output| output.status.success())
+    }
+
     /// Iterates over the ignored paths that are or contain this one, from the innermost.
     pub(super) fn entries_of<'a>(&self, path: &'a Path) -> impl Iterator<Item = &'a Path> {
         path.ancestors().filter(|it| self.entries.contains(*it))
     }
+}
+
+fn git_in(dir: &Path) -> Command {
+    let mut command = Command::new("git");
+    command.current_dir(dir).stdin(Stdio::null());
+    // A hook has these set for the top of its own repository.
+    command.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
+    command
 }
 
 fn stdout_of(git: &mut Command) -> io::Result<String> {

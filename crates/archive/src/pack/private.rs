@@ -112,9 +112,9 @@ impl<'a> Sample<'a> {
         credential::is_credential_file(self.path) || (self.is_settings() && has_secret_word) || self.is_private_key()
     }
 
-    /// Whether the file is named like one machine's own settings.
+    /// Whether the file is named like one machine's own settings, or like one person's login.
     pub(super) fn is_local(&self) -> bool {
-        self.has_word(&LOCAL_WORDS)
+        self.has_word(&LOCAL_WORDS) || (self.is_settings() && self.has_word(&["login", "token"]))
     }
 
     pub(super) fn has_password(&self) -> bool {

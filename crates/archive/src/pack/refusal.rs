@@ -18,6 +18,8 @@ pub(super) enum Doubt {
     /// It is below a writable mount, but the project may not work without it.
     Mounted,
     NodeSecret,
+    /// It is named like a credential, and neither git nor the project knows it.
+    Untracked,
 }
 
 #[derive(Default)]
@@ -28,8 +30,6 @@ pub(super) struct Findings {
     pub(super) passwords: BTreeMap<(PathBuf, usize), String>,
     pub(super) left_out: BTreeSet<PathBuf>,
     pub(super) private_files: Vec<PrivateFile>,
-    /// The files that look private, but that git does not ignore, and that nothing refers to.
-    pub(super) unused_private: Vec<PathBuf>,
 }
 
 impl Findings {
@@ -64,6 +64,7 @@ pub(super) fn check(findings: &Findings, app: &AppToml, ignored: &Ignored) -> Re
         (Doubt::Private, ignores, "which looks private"),
         (Doubt::Mounted, ignores, "which is part of a writable mount, but may not be data"),
         (Doubt::NodeSecret, "the app has", "which may be a node's secret"),
+        (Doubt::Untracked, "the app has", "which looks private"),
     ];
     let reasons = reasons.into_iter().filter_map(|(doubt, verb, reason)| {
         let paths = findings.doubts.iter().filter(|(_, it)| **it == doubt);

@@ -139,11 +139,12 @@ impl<'a> Screen<'a> {
             self.findings.doubts.insert(path.to_owned(), Doubt::Private);
         } else if file.may_be_node_secret() {
             self.findings.doubts.insert(path.to_owned(), Doubt::NodeSecret);
-        } else if (is_hidden || credential::is_credential_file(path))
+        } else if (credential::is_credential_file(path) || (is_hidden && file.is_secret()))
             && !is_of_site
             && !self.projects.paths.iter().any(|used| path.starts_with(used))
+            && !self.ignored.is_tracked(path)
         {
-            self.findings.unused_private.push(path.to_owned());
+            self.findings.doubts.insert(path.to_owned(), Doubt::Untracked);
         }
     }
 

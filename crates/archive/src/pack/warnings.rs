@@ -5,7 +5,7 @@ use longshore_wire::app::{FileEntry, Manifest};
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// Maximum number of warnings of one kind. A dependency directory may produce hundreds.
 const MAX_WARNINGS_PER_KIND: usize = 10;
@@ -14,23 +14,12 @@ const MAX_SHEBANG_BYTES: u64 = 256;
 /// Fewer Python modules than this compile too quickly to deserve a warning.
 const MIN_STALE_BYTECODE_FILES: usize = 100;
 
-/// Returns all warnings about the files that are being packed, of which those in `private` look private.
-pub(super) fn find(root: &Path, manifest: &Manifest, private: &[PathBuf]) -> Vec<String> {
+/// Returns all warnings about the files that are being packed.
+pub(super) fn find(root: &Path, manifest: &Manifest) -> Vec<String> {
     // Sort by depth, so that the app's own files are reported before those of its dependencies.
     let mut files: Vec<&FileEntry> = manifest.files.iter().collect();
     files.sort_by_key(|file| path::parents(&file.path).count());
-    let private = private.iter().map(|path| {
-        format!(
-            "'{}' looks private, and is sent to workers; name it in `include` or `exclude` of app.toml",
-            path.display()
-        )
-    });
-    let kinds = [
-        private.collect(),
-        shebang_warnings(root, &files),
-        dangling_link_warnings(&files),
-        bytecode_warnings(root, &files),
-    ];
+    let kinds = [shebang_warnings(root, &files), dangling_link_warnings(&files), bytecode_warnings(root, &files)];
     kinds.into_iter().flat_map(truncate_warnings).collect()
 }
 
