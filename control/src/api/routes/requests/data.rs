@@ -85,6 +85,12 @@ fn send_to_workers(
     let count = targets.len();
     let names = targets.into_iter().collect::<HashMap<_, _>>();
     let context = Arc::clone(api);
+    // A task prefers the data that was recorded last, so restored copies are recorded from the oldest to the newest.
+    let is_restore = matches!(request, DataRequest::Restore { .. });
+    let responses = responses.chunks(if is_restore { count.max(1) } else { 1 }).flat_map(|mut responses| {
+        responses.sort_by_cached_key(|(_, reply)| last_use(reply));
+        futures_util::stream::iter(responses)
+    });
     let lines = responses.map(move |(node, reply)| {
         let api = Arc::clone(&context);
         let request = request.clone();
@@ -100,7 +106,11 @@ fn send_to_workers(
             }]
         }
     });
-    Ok(stream_lines(api, count, lines.buffer_unordered(MAX_CONCURRENT_COMMITS)))
+    Ok(stream_lines(api, count, lines.buffer_unordered(if is_restore { 1 } else { MAX_CONCURRENT_COMMITS })))
+}
+
+fn last_use(reply: &Result<Bytes, Failure>) -> Option<u64> {
+    Some(decode::<Vec<DataCopy>>(reply.as_ref().ok()?).ok()?.first()?.last_used)
 }
 
 /// Converts a worker's copy of an app's data to the API's type.
