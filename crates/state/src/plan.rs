@@ -215,6 +215,7 @@ impl State {
                 plan.dangers.extend(self.flows.retry_danger(earlier, instance));
             }
             plan.dangers.extend(self.flows.data_dangers(earlier, instance));
+            plan.dangers.extend(self.flows.move_dangers(earlier, instance, plan));
         }
         plan.dangers.extend(self.flows.selector_dangers(earlier, instance, plan));
     }

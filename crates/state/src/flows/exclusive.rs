@@ -109,7 +109,7 @@ impl Leases<'_> {
             let upcoming = Closing { revision: 0, until_ms: now_ms.saturating_add(LEASE_WAIT_MS) };
             let when = node.closing.unwrap_or(upcoming).format_deadline(longest, now_ms);
             format!(
-                "exclusive tasks may still run on '{name}' ({tasks}) until their leases expire {when}. The node cannot be removed until then, even with --force; the tasks will move automatically"
+                "exclusive tasks may still run on '{name}' ({tasks}) until their leases expire {when}. The node cannot be removed until then, even with --force"
             )
         } else {
             format!(

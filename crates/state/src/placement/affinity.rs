@@ -57,14 +57,21 @@ impl Affinity<'_> {
         if count == 0 || self.instance.is_adopting(group.value) {
             return Vec::new();
         }
-        // The `count` workers with the fewest tasks. Ties go to the smallest short id.
+        // Tasks that have run on all workers have left data, but no locations.
+        let flows = &self.state.flows;
+        let may_have_data = group.vacant.is_empty() && !flows.locations.known.is_empty();
+        let lacks_data = |id| {
+            !may_have_data
+                || flows.nodes().short_ids.get(&id).is_none_or(|node| !flows.holds_data(self.instance, *node))
+        };
+        // The `count` workers with such data, or else with the fewest tasks. Ties go to the smallest short id.
         let mut best = BinaryHeap::new();
         let mut lacking_room = Vec::new();
         for id in candidates {
             if !self.is_free(id) {
                 continue;
             }
-            let rank = (self.loads.task_count(id), id);
+            let rank = ((lacks_data(id), self.loads.task_count(id)), id);
             if !self.loads.has_room(id, self.requirements) {
                 lacking_room.push(id);
             } else if best.len() < count {
@@ -84,7 +91,7 @@ impl Affinity<'_> {
     }
 
     /// The first `count` of the ranked workers.
-    fn least_loaded(&self, ranked: &[(u32, ShortId)], count: usize) -> Vec<NodeId> {
+    fn least_loaded(&self, ranked: &[((bool, u32), ShortId)], count: usize) -> Vec<NodeId> {
         ranked.iter().take(count).filter_map(|(_, id)| self.state.nodes().short_ids.get(id).copied()).collect()
     }
 

@@ -3,11 +3,13 @@
 use super::{Danger, InstancePlan};
 use crate::flows::Flows;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::Distribution;
+use crate::flows::options::{Distribution, Failover};
 use crate::flows::record::Instance;
 use crate::flows::rollout::Rollout;
 use crate::nodes::selector::Selector;
+use longshore_wire::NodeId;
 use longshore_wire::data::DataPolicy;
+use std::collections::BTreeSet;
 
 impl Flows {
     /// The danger of a return to a change that has failed or was rolled back. To retry an unfinished rollout is none,
@@ -46,6 +48,26 @@ impl Flows {
             dangers.extend(self.apps.left_behind_warning(after, from, to).map(Danger::EmptyStart));
         }
         dangers
+    }
+
+    /// The dangers of a change to or from all workers, where no pin protects the data: a group's tasks with data all
+    /// end, and another starts.
+    pub(super) fn move_dangers(&self, before: &Instance, after: &Instance, plan: &InstancePlan) -> Vec<Danger> {
+        let (name, target) = (&after.name, after.for_placement());
+        let is_stateless = target.failover == Failover::Always || matches!(target.on, Distribution::Partitions(_));
+        if is_stateless || plan.start.is_empty() || ![before.on, target.on].contains(&Distribution::All) {
+            return Vec::new();
+        }
+        let group_of = |id: &NodeId| self.nodes().node(*id).and_then(|node| target.group_of(node));
+        let has_data = |id: &NodeId| self.holds_data(after, *id);
+        let ending = BTreeSet::from_iter(&plan.end);
+        let staying = self.tasks.assigned(after).map(|task| &task.node).filter(|id| !ending.contains(id));
+        let served = BTreeSet::from_iter(staying.chain(&plan.start).filter(|id| has_data(id)).map(group_of));
+        let empty = BTreeSet::from_iter(plan.start.iter().map(group_of).filter(|group| !served.contains(group)));
+        let left = plan.end.iter().filter(|id| has_data(id) && empty.contains(&group_of(id)));
+        let describe =
+            |id: &NodeId| format!("{name} would start without its data, which is on '{}'", self.nodes().node_name(*id));
+        left.map(describe).map(Danger::EmptyStart).collect()
     }
 
     /// The dangers of a selector that does not do what its author may think.

@@ -2,7 +2,7 @@
 
 use super::fixture::Fixture;
 use super::{EPOCH, commit, connected, id, start, start_per_site};
-use longshore_state::{Command, Failover, InstanceSpec, LEVEL, Update, UpgradeTarget, WhenLost};
+use longshore_state::{Command, Danger, Failover, InstanceSpec, LEVEL, Update, UpgradeTarget, WhenLost};
 use longshore_wire::NodeId;
 use longshore_wire::deployment::DeploymentStatus;
 use longshore_wire::level::SAFE_DEFAULTS;
@@ -134,6 +134,26 @@ fn selector_that_excludes_the_files_is_a_danger_and_moves_the_task_once_accepted
     fixture.run(select("rack=2"));
     assert_eq!(workers(&fixture), ["w2"]);
     assert!(!is_pinned_to(&fixture, 0));
+}
+
+#[test]
+fn change_from_or_to_all_workers_keeps_the_files_or_is_a_danger() {
+    let place = |on: &str, selector: &str| {
+        update(Update { on: Some(on.into()), selector: Some(selector.into()), ..Update::default() })
+    };
+    let dangers = |fixture: &Fixture, command| fixture.state.plan_change(&command, 0).unwrap().1.remove(0).dangers;
+    for (first, next) in [("all", "1"), ("1", "all"), ("all", "all")] {
+        let mut fixture = Fixture::new("keep");
+        fixture.run(start("db", first, "rack=2"));
+        write_files(&mut fixture, 2);
+        assert!(matches!(dangers(&fixture, place(next, "rack=1"))[..], [Danger::EmptyStart(_)]), "{first} {next}");
+        assert_eq!(dangers(&fixture, place(next, "rack")), [], "{first} {next}");
+    }
+    let mut fixture = Fixture::new("keep");
+    fixture.run(start("db", "all", "rack=2"));
+    write_files(&mut fixture, 2);
+    fixture.run(place("1", "rack"));
+    assert_eq!(workers(&fixture), ["w2"]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use crate::nodes::settings::MAX_NODES_PER_COMMAND;
 use longshore_wire::data::DataPolicy;
-use longshore_wire::{Failure, Labels, NodeId};
+use longshore_wire::{Failure, Labels, NodeId, shell_word};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What becomes of data whose worker has another value of its instance's `per` label.
@@ -112,8 +112,9 @@ impl Flows {
         let mut groups = after.grouping().groups_with_workers(instance);
         let moved = BTreeSet::from_iter(changes.iter().filter(|change| change.has_data).map(|change| change.from));
         for &GroupChange { worker, from, to, has_data } in changes {
+            let workers = shell_word(&self.select_group(instance, label, from));
             let rename =
-                format!("to rename {label}={from}, label all its workers with `--where {label}={from} --keep-data`");
+                format!("to rename {label}={from}, label all its workers with `--where {workers} --keep-data`");
             let target = groups.entry(Some(to));
             let taken = target.tasks.len() + target.pins().count();
             let source = groups.entry(Some(from));
@@ -137,6 +138,15 @@ impl Flows {
             });
         }
         clauses
+    }
+
+    /// A selector for the workers of a group, and for those that have lost its label but still have its data.
+    fn select_group(&self, instance: &Instance, label: &str, value: &str) -> String {
+        let locations = self.locations.of_instance(instance).into_iter();
+        let holders = locations.filter(|it| self.grouping().location_group(instance, it) == Some(value));
+        let unlabelled =
+            holders.filter_map(|it| self.nodes().node(it.node)).filter(|node| instance.group_of(node).is_none());
+        format!("{label}={value}{}", String::from_iter(unlabelled.map(|node| format!(" || name=\"{}\"", node.name))))
     }
 
     /// Whether an instance's tasks leave their data behind, although no operator has said so.
@@ -172,7 +182,7 @@ impl Flows {
     }
 
     /// Whether a worker has files of an instance that no operator has given up.
-    fn holds_data(&self, instance: &Instance, node: NodeId) -> bool {
+    pub(crate) fn holds_data(&self, instance: &Instance, node: NodeId) -> bool {
         let known = self.locations.known.get(&(node, instance.name.clone(), instance.app.clone()));
         known.is_some_and(|known| !known.is_released)
     }
