@@ -118,8 +118,10 @@ fn an_ignored_file_that_looks_private_is_refused_under_each_kind_of_rule() {
         if !repository.starts_with("..") {
             checkout.git(&format!("init {repository}"));
         }
-        checkout.pack().unwrap();
+        let is_ignored = || checkout.pack().is_err_and(|error| error.to_string().contains("git ignores"));
+        assert!(!is_ignored(), "{path}");
         checkout.write(rules, pattern);
+        assert!(is_ignored(), "{path}");
         assert_eq!(checkout.follow_advice(), format!("include = [\".\", \"{path}\"]"));
         assert!(checkout.packed().contains(path) && checkout.packed().contains("app.toml"));
     }
@@ -234,6 +236,7 @@ fn a_mounted_key_keeps_its_mode_and_other_files_stay_readable() {
     let files = [("conf/tls.pem", KEY), ("conf/page", "a"), ("conf/open.key", KEY), ("unmounted.key", KEY)];
     let Some(checkout) = Checkout::of_project(service, &files) else { return };
     ["conf/tls.pem", "conf/page", "unmounted.key"].into_iter().for_each(|path| checkout.hide(path));
+    checkout.write("app.toml", "include = ['.', 'unmounted.key']");
     let permissions = checkout.pack().unwrap().manifest.flows["main"].settings.permissions.clone();
     let expected = FilePermissions { mode: Some(0o600), uid: Some(999), gid: None };
     assert_eq!(Vec::from_iter(permissions), [("conf/tls.pem".to_owned(), expected)]);
