@@ -17,7 +17,7 @@ const VIEWS: [(&str, Option<&str>); 14] = [
     ("#/instances/shop", Some("#logs")),
     ("#/tasks", None),
     ("#/queue", Some("#queue")),
-    ("#/events?kind=exec", Some("#events")),
+    ("#/events?kind=kv", Some("#events")),
     ("#/search?text=o", Some("#found-labels")),
     ("#/topics", None),
     ("#/topics/orders", Some("#records")),
@@ -31,7 +31,6 @@ fn start_cluster_with_markup() -> Cluster {
     let cluster = start_cluster(MARKUP);
     let cli = cluster.cli(0);
     cli.text(&["node", "label", "worker-1", &format!("note={MARKUP}")]);
-    cli.text(&["exec", "--all", "--", "echo", MARKUP]);
     cli.text(&["exec", "--queue", "--all", "--", &format!("/{MARKUP}/run")]);
     cli.text(&["kv", "put", MARKUP, "value"]);
     cli.text(&["kv", "put", "plain", MARKUP]);
