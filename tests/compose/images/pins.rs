@@ -83,7 +83,8 @@ fn a_container_keeps_its_volume_and_gets_a_new_image_only_by_a_pull() {
 fn an_image_that_moves_its_volume_starts_no_empty_database() {
     let Some(fleet) = Fleet::start() else { return };
     for (tag, path) in [(16, "/pg/data"), (18, "/pg")] {
-        fleet.engine.shell(&format!("docker commit -c 'VOLUME {path}' $(docker create box:1 sh) pg:{tag}"));
+        let commit = format!("docker commit -c 'VOLUME {path}' $id pg:{tag}");
+        fleet.engine.shell(&format!("id=$(docker create box:1 sh); {commit}; docker rm $id"));
     }
     let command = "init: true, command: sh -c 'mkdir -p /pg/data; echo x >> /pg/data/rows; exec sleep 900'";
     let project = |tag, more| format!("services: {{db: {{image: 'pg:{tag}', {command}, volumes: [{more}]}}}}");
