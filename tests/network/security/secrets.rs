@@ -298,6 +298,7 @@ fn leader_encrypts_a_webhook_stored_at_feature_level_5() {
     assert!(is_plain());
     old.kill();
     cluster.controls[0].start(&[]);
+    wait_for("the node's start", || cli.try_json(&["webhook", "list"]));
     wait_for("the webhook's encryption", || if is_plain() { Err("it is plain".to_owned()) } else { Ok(()) });
     let testing = cli.spawn(&["webhook", "test", "ops"]);
     receiver.set_nonblocking(true).unwrap();
