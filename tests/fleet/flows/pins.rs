@@ -89,5 +89,7 @@ fn task_returns_to_the_file_that_it_first_wrote_while_its_worker_was_down() {
     fleet.expect_starts("db-w2", &["1"]);
     fleet.workers[0].start(&[]);
     fleet.expect_starts("db-w1", &["1", "1"]);
-    fleet.wait_status(&["written on 'w1' during its outage"]);
+    // Once the task works again, its worker has reported the directory.
+    fleet.apply(&entry("db", ""), "", 0);
+    fleet.wait_status(&["1 task started empty", "written on 'w1' during its outage"]);
 }

@@ -138,7 +138,10 @@ impl Flows {
     /// Pins the files that tasks have first written while their worker was out of contact. A successor that has no
     /// data of its own returns to them.
     pub(crate) fn pin_late_files(&mut self, worker: NodeId, reported: &[TaskStatus]) {
-        for location in Vec::from_iter(reported.iter().filter_map(|status| self.data().late_files(worker, status))) {
+        let late = reported.iter().filter_map(|status| {
+            Some((self.data().late_files(worker, status)?, status.deployment.as_ref()?.data?.empty_start_ms))
+        });
+        for (location, empty_start_ms) in Vec::from_iter(late) {
             let successor = self.tasks.of_instance(&location.instance).find(|task| {
                 let is_movable = task.should_run() && !task.is_done() && !self.data().has_data(task);
                 is_movable && task.data_note.is_some() && task.group == location.group
@@ -146,7 +149,7 @@ impl Flows {
             if let Some(task) = successor {
                 self.tasks.insert(Task { assigned: false, ..task.clone() });
             }
-            let known = KnownData { group: location.group.clone(), ..KnownData::default() };
+            let known = KnownData { group: location.group.clone(), empty_start_ms, ..KnownData::default() };
             self.locations.known.insert((worker, location.instance.clone(), location.app.clone()), known);
             self.locations.insert(Location { pinned: true, ..location });
         }
