@@ -39,7 +39,8 @@ pub struct ImagePins<'a> {
 
 impl<'a> ImagePins<'a> {
     /// # Errors
-    /// Fails if the claim is too large, or is not for a task of this worker.
+    /// Fails if the claim is too large, is not for a task of this worker, or would pin a version that the task is not to
+    /// run.
     pub fn decide(self, worker: NodeId, claim: &ImageClaim) -> Result<ImageDecision, Failure> {
         if !claim.is_within_limits() {
             return Err(Failure::new(Code::TooLarge, "the image's name is too long, or it has too many digests"));
@@ -58,12 +59,18 @@ impl<'a> ImagePins<'a> {
         if version.details.pins.contains_key(&claim.name) || version.details.pins.len() >= MAX_PINS_PER_VERSION {
             return reply(existing);
         }
-        let pin = existing.or_else(|| inherited_pin(app, instance.version, version.version, claim)).or_else(|| {
-            let may_run = same().any(|version| task.versions().any(|number| number == version.version));
-            (may_run && !claim.proposal.is_empty())
-                .then(|| ImagePin { digests: claim.proposal.clone(), pull: claim.pull })
-        });
-        let Some(pin) = pin else { return reply(None) };
+        let pin = match existing.or_else(|| inherited_pin(app, instance.version, version.version, claim)) {
+            Some(pin) => pin,
+            None if claim.proposal.is_empty() => return reply(None),
+            None if same().any(|version| task.versions().any(|number| number == version.version)) => {
+                ImagePin { digests: claim.proposal.clone(), pull: claim.pull }
+            }
+            // The worker would keep its own image, and differ from the other sites if the version is tried again.
+            None => {
+                let message = format!("task {} is not to run version {}", claim.task, version.version);
+                return Err(Failure::new(Code::Conflict, message));
+            }
+        };
         let (app, archive, name) = (app.name.clone(), claim.archive, claim.name.clone());
         Ok(ImageDecision::Commit(PinImage { app, archive, name, pin }))
     }

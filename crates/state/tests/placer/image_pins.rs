@@ -58,10 +58,10 @@ fn worker_proposes_only_for_the_versions_of_its_own_tasks() {
     let mut fixture = running();
     fixture.install(Digest([10; 32]), &json!({"args": {}}));
     let early = ImageClaim { proposal: vec![Digest([1; 32])], ..query(&fixture, 10) };
-    assert_eq!(claim(&mut fixture, &early), None);
     let owner = fixture.state.flows().task(&early.task).unwrap().node;
     let other = (0..3).map(id).find(|worker| *worker != owner).unwrap();
     let pins = fixture.state.flows().image_pins();
+    assert_eq!(pins.decide(owner, &early).unwrap_err().code, Code::Conflict);
     assert_eq!(pins.decide(other, &early).unwrap_err().code, Code::Forbidden);
     assert_eq!(pins.decide(owner, &ImageClaim { name: "a".repeat(999), ..early }).unwrap_err().code, Code::TooLarge);
 }

@@ -8,7 +8,7 @@ use longshore_spawn::JoinSet;
 use longshore_transport::Backoff;
 use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::task::TaskSpec;
-use longshore_wire::{Digest, TaskId};
+use longshore_wire::{Code, Digest, TaskId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,7 +56,8 @@ async fn announce(task: TaskId, archives: Vec<Digest>, context: Arc<Context>) {
     let read = move || Ok(Vec::from_iter(archives.iter().flat_map(|archive| recorded_claims(&dir, &task, *archive))));
     let mut backoff = RETRY_BACKOFF;
     for claim in blocking(read).await.unwrap_or_default() {
-        while context.sockets.uplink().claim_image(&claim).await.is_err() {
+        // A conflict is about a version that the task is no longer to run.
+        while context.sockets.uplink().claim_image(&claim).await.is_err_and(|failure| failure.code != Code::Conflict) {
             tokio::time::sleep(backoff.next()).await;
         }
     }
