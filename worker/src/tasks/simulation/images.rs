@@ -8,7 +8,7 @@ use longshore_state::{Command, ImageDecision};
 use longshore_wire::image::ImageClaim;
 use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::task::TaskSpec;
-use longshore_wire::{Digest, NodeId};
+use longshore_wire::{Digest, Failure, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 const TAG: &str = "postgres:16";
@@ -62,12 +62,17 @@ fn resolve_tags(world: &mut World, site: usize) {
         let query = ImageClaim { task, archive, name, pull, inherits: true, proposal: Vec::new() };
         let propose = |image| ImageClaim { proposal: vec![image], ..query.clone() };
         if let Some(image) = world.memory.images.choices.get(&key).copied() {
-            claim(world, node, &ImageClaim { inherits: false, ..propose(image) });
+            let _ = claim(world, node, &ImageClaim { inherits: false, ..propose(image) });
         } else {
             let is_lost = world.memory.had_restore && !is_pinned(world, &spec);
             let mut release = Digest([0; 32]);
             release.0[..8].copy_from_slice(&(world.now / RELEASE_INTERVAL_MS).to_be_bytes());
-            let image = claim(world, node, &query).or_else(|| claim(world, node, &propose(release))).unwrap_or(release);
+            let pinned = match claim(world, node, &query) {
+                Ok(None) => claim(world, node, &propose(release)),
+                pinned => pinned,
+            };
+            // A worker whose claim is refused gets no image.
+            let Ok(image) = pinned.map(|pinned| pinned.unwrap_or(release)) else { continue };
             let images = &mut world.memory.images;
             if is_lost && images.first.contains_key(&archive) {
                 images.lost.insert(archive);
@@ -85,10 +90,10 @@ fn is_pinned(world: &World, spec: &TaskSpec) -> bool {
 }
 
 /// Handles a claim as a control node does, and returns the pinned image.
-fn claim(world: &mut World, node: NodeId, claim: &ImageClaim) -> Option<Digest> {
+fn claim(world: &mut World, node: NodeId, claim: &ImageClaim) -> Result<Option<Digest>, Failure> {
     loop {
-        match world.state().flows().image_pins().decide(node, claim).ok()? {
-            ImageDecision::Reply(reply) => return Some(reply.pin?.digests[0]),
+        match world.state().flows().image_pins().decide(node, claim)? {
+            ImageDecision::Reply(reply) => return Ok(reply.pin.map(|pin| pin.digests[0])),
             ImageDecision::Commit(pin) => drop(world.cluster.apply(Command::PinImage(pin), world.now).unwrap()),
         }
     }
