@@ -100,11 +100,11 @@ fn read_files(path: &Path) -> Result<Vec<(PathBuf, String)>, ConfigError> {
     list_files(path)?.into_iter().map(read).collect()
 }
 
-/// Like [`read_files`], but replaces invalid characters, and takes a file that cannot be read for an empty one.
+/// Like [`read_files`], but replaces invalid characters. A file that cannot be read is listed, and sets nothing.
 pub(crate) fn read_what_is_readable(path: &Path) -> Vec<(PathBuf, String)> {
     let read = |path: PathBuf| {
         let bytes = fs::read(&path).unwrap_or_default();
-        (path, longshore_input::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))
+        (path, longshore_input::decode_lossy(&bytes).into_owned())
     };
     list_files(path).unwrap_or_else(|_| vec![path.to_owned()]).into_iter().map(read).collect()
 }

@@ -11,7 +11,7 @@ use crate::output::{self, Table, cell, sanitize};
 use anyhow::Context as _;
 
 use longshore_api::secrets::{self, Secret, SecretScope, SecretsQuery};
-use longshore_wire::secret::{MAX_SECRET_BYTES, check_value};
+use longshore_wire::secret::{MAX_SECRET_BYTES, NOT_TEXT, check_value};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use std::fs::File;
@@ -64,13 +64,13 @@ pub fn read_file(path: &Path) -> anyhow::Result<String> {
 /// Strips the byte order mark and line endings that editors and `echo` add. A multi-line value keeps its final newline,
 /// which PEM and SSH keys need.
 fn normalize(bytes: &[u8]) -> Result<String, &'static str> {
-    let text = longshore_input::decode(bytes).map(|text| text.replace("\r\n", "\n"));
-    let value = text.as_deref().ok().map(|text| match text.split_once(['\r', '\n']) {
+    let text = longshore_input::decode(bytes).or(Err(NOT_TEXT))?.replace("\r\n", "\n");
+    let value = match text.split_once(['\r', '\n']) {
         Some((line, rest)) if rest.trim().is_empty() => line,
-        _ => text,
-    });
-    check_value(value.map_or(bytes, str::as_bytes))?;
-    Ok(value.unwrap_or_default().to_owned())
+        _ => &text,
+    };
+    check_value(value.as_bytes())?;
+    Ok(value.to_owned())
 }
 
 /// Reads to EOF, or up to `MAX_INPUT_BYTES`.

@@ -100,10 +100,9 @@ pub fn is_credential_argument(earlier: &[&str], word: &str) -> bool {
 
 /// Returns what can be searched of a file. A password is in ASCII even if the file is in an old encoding.
 pub fn readable_text(content: &[u8]) -> String {
-    longshore_input::decode(content).unwrap_or_else(|_| {
-        let is_binary = content.contains(&0);
-        if is_binary { String::new() } else { String::from_utf8_lossy(content).into_owned() }
-    })
+    let text = longshore_input::decode_lossy(content);
+    let is_binary = text.contains('\0') && text.contains(char::REPLACEMENT_CHARACTER);
+    if is_binary { String::new() } else { text.into_owned() }
 }
 
 /// Whether a text has a credential somewhere in it.

@@ -15,8 +15,9 @@ impl Dotenv {
 
     /// Iterates over its lines, without their line feeds.
     pub fn lines(&self) -> impl Iterator<Item = &[u8]> {
-        let lines = longshore_input::strip_bom(&self.0).split_inclusive(|byte| *byte == b'\n');
-        lines.map(|line| line.strip_suffix(b"\n").unwrap_or(line))
+        // Compose skips this mark, and decodes nothing.
+        let content = self.0.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&self.0);
+        content.split_inclusive(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\n").unwrap_or(line))
     }
 
     /// Decodes it as UTF-8, or else as Latin-1, which has a character for each byte, so that no change goes unnoticed.

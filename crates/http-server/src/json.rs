@@ -9,19 +9,15 @@ use serde::de::DeserializeOwned;
 /// # Errors
 /// Fails if the body is not a JSON object of type `T`.
 pub fn json<T: DeserializeOwned>(body: &Bytes) -> Result<T, Problem> {
-    serde_json::from_slice(object_text(body)?).map_err(invalid_body)
-}
-
-fn object_text(body: &[u8]) -> Result<&[u8], Problem> {
-    let body: &[u8] = if body.is_empty() { b"{}" } else { longshore_input::strip_bom(body) };
+    let body = longshore_input::decode(if body.is_empty() { b"{}" } else { body }).map_err(invalid_body)?;
     // serde would also accept an array of the field values.
-    if body.trim_ascii_start().first() == Some(&b'[') {
+    if body.trim_start().starts_with('[') {
         return Err(Problem::invalid("invalid request body: expected a JSON object, not an array"));
     }
-    Ok(body)
+    serde_json::from_str(&body).map_err(invalid_body)
 }
 
-fn invalid_body(error: serde_json::Error) -> Problem {
+fn invalid_body(error: impl std::fmt::Display) -> Problem {
     Problem::invalid(format!("invalid request body: {error}"))
 }
 

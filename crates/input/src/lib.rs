@@ -9,5 +9,5 @@ mod text;
 mod units;
 
 pub use argument::{check_integers, parse_argument};
-pub use text::{decode, read_certificates, read_pem, read_text, strip_bom, trim};
+pub use text::{decode, decode_lossy, read_certificates, read_pem, read_text, trim};
 pub use units::{parse_duration, parse_size};

@@ -1,13 +1,10 @@
 //! Reads text files in the encodings that editors and shells produce. Errors never quote the content, which may be
 //! secret.
 
+use encoding_rs::UTF_8;
+use std::borrow::Cow;
 use std::path::Path;
 use std::{fs, io};
-
-/// Strips a leading UTF-8 byte order mark, if there is one.
-pub fn strip_bom(bytes: &[u8]) -> &[u8] {
-    bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)
-}
 
 /// Removes the whitespace and the invisible characters that copy and paste leaves around a value.
 pub fn trim(text: &str) -> &str {
@@ -19,17 +16,20 @@ pub fn trim(text: &str) -> &str {
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] for any other encoding.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        _ => {
-            let bytes = strip_bom(bytes);
-            str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-                let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
-                encoding_error(&format!("line {line} is not UTF-8"))
-            })
-        }
+    let (text, _, is_malformed) = UTF_8.decode(bytes);
+    if is_malformed {
+        let line = 1 + text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default().matches('\n').count();
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("line {line} is not UTF-8; save the file as UTF-8"),
+        ));
     }
+    Ok(text.into_owned())
+}
+
+/// Like [`decode`], but replaces what is malformed by U+FFFD. It is for text that is only searched.
+pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
+    UTF_8.decode(bytes).0
 }
 
 /// Reads a file and [decodes](decode) it.
@@ -48,22 +48,8 @@ pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
 pub fn read_pem(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     let bytes = fs::read(path)?;
     // Comments between the sections may have any encoding.
-    let text = decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+    let text = decode_lossy(&bytes);
     Ok(text.split(['\r', '\n']).flat_map(|line| [trim(line), "\n"]).collect::<String>().into_bytes())
-}
-
-fn decode_utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> io::Result<String> {
-    let (pairs, []) = bytes.as_chunks() else { return Err(encoding_error("truncated UTF-16")) };
-    // Reserve the worst-case size, because a reallocation would leave a copy of a secret in memory.
-    let mut text = String::with_capacity(pairs.len() * 3);
-    for character in char::decode_utf16(pairs.iter().copied().map(to_code_unit)) {
-        text.push(character.map_err(|_| encoding_error("invalid UTF-16"))?);
-    }
-    Ok(text)
-}
-
-fn encoding_error(cause: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("{cause}; save the file as UTF-8"))
 }
 
 /// Reads only the certificates of a PEM file, which may also have a private key.

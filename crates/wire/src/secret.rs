@@ -48,6 +48,9 @@ pub fn check_name(name: &str) -> Result<(), &'static str> {
     Err("a secret's name must have 1 to 64 letters, digits or - _ . and start with a letter or digit")
 }
 
+/// Why a binary value is refused.
+pub const NOT_TEXT: &str = "the secret value is not UTF-8 text or contains a NUL byte; encode binary data with base64";
+
 /// Checks that a value can be passed as an environment variable.
 ///
 /// # Errors
@@ -57,6 +60,6 @@ pub fn check_value(value: &[u8]) -> Result<(), &'static str> {
         _ if value.len() > MAX_SECRET_BYTES => Err("the secret value is too long; the limit is 64 KiB"),
         Ok("") => Err("the secret value is empty"),
         Ok(text) if !text.contains('\0') => Ok(()),
-        _ => Err("the secret value is not UTF-8 text or contains a NUL byte; encode binary data with base64"),
+        _ => Err(NOT_TEXT),
     }
 }

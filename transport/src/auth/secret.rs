@@ -65,9 +65,8 @@ impl Secret {
         let path = path.as_ref();
         let watcher = FileWatcher::new([path.to_owned()]);
         let bytes = read_file(path).map_err(|source| SecretError::Read { path: path.to_owned(), source })?;
-        let decoded = longshore_input::decode(&bytes).map(Zeroizing::new);
-        let content = decoded.as_ref().map_or(&bytes[..], |decoded| longshore_input::trim(decoded).as_bytes());
-        let text = validate(content, Some(path))?;
+        let decoded = longshore_input::decode(&bytes).map_err(|_| SecretError::NotText { path: Some(path.to_owned()) });
+        let text = validate(longshore_input::trim(&Zeroizing::new(decoded?)).as_bytes(), Some(path))?;
         Ok(Self { text, file: Some(Arc::new(SecretFile { path: path.to_owned(), watcher })) })
     }
 

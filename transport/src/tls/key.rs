@@ -35,7 +35,7 @@ pub(super) fn read(path: &Path, password_file: Option<&Path>) -> Result<PrivateK
     })?;
     let file = password_file.ok_or_else(|| TlsError::file(path, "the key is encrypted; set tls.key_password_file"))?;
     let bytes = Zeroizing::new(std::fs::read(file).map_err(|error| TlsError::file(file, error))?);
-    let decoded = Zeroizing::new(longshore_input::decode(&bytes).unwrap_or_default());
+    let decoded = Zeroizing::new(longshore_input::decode_lossy(&bytes).into_owned());
     let key = password_candidates(&bytes, &decoded).into_iter().find_map(|password| encrypted.decrypt(password).ok());
     let wrong_password =
         || TlsError::file(path, format!("the password in {} does not decrypt the key", file.display()));

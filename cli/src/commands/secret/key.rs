@@ -69,11 +69,7 @@ async fn download(remote: &Remote) -> anyhow::Result<String> {
 /// Appends the downloaded keys that a key file lacks. All its lines are kept, because even a damaged key may be
 /// recoverable. A file without any key is replaced.
 fn merge(existing: &[u8], downloaded: &str) -> String {
-    let existing = match longshore_input::decode(existing) {
-        Ok(text) => text,
-        // Without its NUL bytes, damaged UTF-16 still yields its keys.
-        Err(_) => String::from_utf8_lossy(existing).replace('\0', ""),
-    };
+    let existing = longshore_input::decode_lossy(existing);
     let mut lines: Vec<&str> = if existing.contains(KEY_PREFIX) { existing.lines().collect() } else { Vec::new() };
     for key in downloaded.lines() {
         if !lines.iter().any(|line| line.trim() == key) {

@@ -148,7 +148,7 @@ async fn save_key(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
 
 /// Loads the keys of a saved key file that this cluster uses, and replicates them to a majority of the voters.
 async fn load_key(api: Api, Input { body, .. }: Input<0, (), Bytes>) -> Result<SecretKeyLoaded, Problem> {
-    let mut keys = SecretKey::parse_all(&longshore_input::decode(&body).unwrap_or_default());
+    let mut keys = SecretKey::parse_all(&longshore_input::decode_lossy(&body));
     if keys.is_empty() {
         return Err(Problem::invalid("invalid key file: expected a file written by `longshore secret key save`"));
     }

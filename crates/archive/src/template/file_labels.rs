@@ -36,7 +36,7 @@ impl<'a> FileLabels<'a> {
             content.take(MAX_SOURCE_BYTES).read_to_end(&mut bytes)?;
             // A template that is too large, or no text, cannot be rendered with any labels.
             let mut usage = LabelUse::default();
-            usage.add_template(&longshore_input::decode(&bytes).unwrap_or_default());
+            usage.add_template(&longshore_input::decode_lossy(&bytes));
             self.add(file, &usage);
         }
         Ok(bytes)
