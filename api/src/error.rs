@@ -2,6 +2,7 @@
 
 use crate::{ConnectError, Danger, Refusal, legacy};
 use http::HeaderMap;
+use jiff::fmt::friendly::SpanPrinter;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
@@ -253,7 +254,10 @@ impl Error {
     }
 
     pub(crate) fn timeout(timeout: Duration) -> Self {
-        Self::new(ErrorKind::Timeout, format!("no response within {}", humantime::format_duration(timeout)))
+        Self::new(
+            ErrorKind::Timeout,
+            format!("no response within {}", SpanPrinter::new().unsigned_duration_to_string(&timeout)),
+        )
     }
 
     pub(crate) fn with_code(self, code: Code) -> Self {

@@ -15,7 +15,7 @@ pub(crate) mod duration {
 
     /// Serializes a duration as text with a unit, such as `5s`.
     pub(crate) fn serialize<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&humantime::format_duration(*duration))
+        serializer.serialize_str(&longshore_input::format_duration(*duration))
     }
 
     /// Deserializes a duration such as `5s`, which must be greater than 0 and at most 24 hours.
@@ -33,17 +33,10 @@ pub(crate) mod duration {
         }
 
         fn visit_str<E: Error>(self, text: &str) -> Result<Duration, E> {
-            let parse_error = |_| {
-                E::custom(format!(
-                    "'{text}' is not a duration: expected a number and a unit, such as \"5s\" or \"250ms\""
-                ))
-            };
-            // Existing configurations must stay valid, so the stricter `longshore_input` parser is used only to
-            // explain a rejection.
-            let duration = humantime::parse_duration(text).map_err(parse_error)?;
+            let duration =
+                longshore_input::parse_duration(text).map_err(|reason| E::custom(format!("'{text}': {reason}")))?;
             // No key has a use for a duration above 24 hours.
             if duration.is_zero() || duration > Duration::from_secs(24 * 3600) {
-                longshore_input::parse_duration(text).map_err(|reason| E::custom(format!("'{text}': {reason}")))?;
                 return Err(E::custom(format!("'{text}' must be greater than 0 and at most 24h")));
             }
             Ok(duration)

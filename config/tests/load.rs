@@ -163,7 +163,7 @@ fn invalid_values_are_rejected_with_file_and_line() {
             "node.toml:2: invalid type: integer `5`, expected a duration with a unit, such as \"5s\"",
         ),
         ("[timers]\nheartbeat = \"0s\"\n", "node.toml:2: '0s' must be greater than 0 and at most 24h"),
-        ("[timers]\n\nheartbeat = \"soon\"\n", "node.toml:3: 'soon' is not a duration"),
+        ("[timers]\n\nheartbeat = \"soon\"\n", "node.toml:3: 'soon': invalid duration"),
         (
             "[cluster]\ndiscovery = [\n\"http://x\"]\n",
             "node.toml:2: 'http://x': a cluster URI starts with longshore://",
@@ -290,7 +290,7 @@ fn environment_variables_set_keys() {
     let dir = config_dir(WORKER);
     for (name, value, expected) in [
         ("LONGSHORE_CONTROL__VOTERS", "many", "control.voters"),
-        ("LONGSHORE_TIMERS__HEARTBEAT", "5", "'5' is not a duration"),
+        ("LONGSHORE_TIMERS__HEARTBEAT", "5", "'5': invalid duration"),
         ("LONGSHORE_LISTEN__ADVERTISE", "x", "uri"),
     ] {
         let error = load_in(dir.path(), &[(name, value)]).unwrap_err().to_string();

@@ -74,7 +74,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
         ],
     ),
     ("longshore-migrate", &["longshore-state", "longshore-storage", "longshore-wire"]),
-    ("longshore-problems", &["longshore-api", "longshore-state", "longshore-wire"]),
+    ("longshore-problems", &["longshore-api", "longshore-input", "longshore-state", "longshore-wire"]),
     ("longshore-storage", &["longshore-state", "longshore-util", "longshore-wire"]),
     (
         "longshore-worker",
@@ -84,6 +84,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-delta",
             "longshore-discovery",
             "longshore-http",
+            "longshore-input",
             "longshore-spawn",
             "longshore-transport",
             "longshore-upgrade",

@@ -71,7 +71,7 @@ async fn update(remote: &Remote, topic: String, keep: String) -> anyhow::Result<
     remote.print(&response, |_| output::line(&format!("changed the retention of topic '{topic}'")))?;
     output::message(&match remote.api.call(topics::SHOW, [&topic]).await {
         // The leader applies age-based retention asynchronously, so the count is not known yet.
-        Ok(after) if humantime::parse_duration(&after.summary.keep).is_ok() => {
+        Ok(after) if longshore_input::parse_duration(&after.summary.keep).is_ok() => {
             format!(
                 "the topic has {} records; those older than {} are being dropped",
                 before.summary.records, after.summary.keep

@@ -6,6 +6,7 @@ use crate::output;
 use longshore_api::instances::{self, StartRollout, Window};
 use longshore_api::requests::Batch;
 use longshore_api::{Client, Consent};
+use longshore_input::format_millis;
 use longshore_wire::deployment;
 use std::time::Duration;
 
@@ -120,11 +121,6 @@ pub(crate) fn describe_stored(options: &instances::RolloutOptions) -> String {
         options.freeze.as_ref().map(|selector| format!("--freeze '{selector}'")),
     ];
     output::sanitize(&flags.into_iter().flatten().collect::<Vec<_>>().join(" "))
-}
-
-/// Formats a duration without rounding, so that different settings never look the same.
-pub(crate) fn format_millis(millis: u64) -> String {
-    humantime::format_duration(Duration::from_millis(millis)).to_string()
 }
 
 fn to_millis(duration: Duration) -> u64 {

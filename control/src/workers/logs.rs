@@ -19,6 +19,7 @@ use longshore_spawn::JoinSet;
 use longshore_state::{DesiredInstanceState, Node, Selector, State, Task};
 use longshore_transport::{Account, Budget};
 use longshore_wire::log::{LogFilter, LogPage, LogRequest, MAX_LOG_PAGE_BYTES};
+use longshore_wire::time::parse_time;
 use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId, class, decode, encode};
 use source::LogSource;
 use std::collections::{BTreeMap, BTreeSet};
@@ -187,7 +188,7 @@ impl LogSelection {
 
     /// Whether the selected time range has ended, by this node's clock.
     fn has_ended(&self) -> bool {
-        let until = self.filter.as_ref().and_then(|filter| humantime::parse_rfc3339(filter.until.as_ref()?).ok());
+        let until = self.filter.as_ref().and_then(|filter| parse_time(filter.until.as_ref()?));
         until.is_some_and(|until| until < SystemTime::now())
     }
 

@@ -10,4 +10,4 @@ mod units;
 
 pub use argument::{check_integers, parse_argument};
 pub use text::{decode, decode_lossy, read_certificates, read_pem, read_text, trim};
-pub use units::{parse_duration, parse_size};
+pub use units::{format_duration, format_millis, parse_duration, parse_size};

@@ -1,7 +1,16 @@
-//! Parses sizes and durations. Both require a unit.
+//! Parses sizes and durations, which both require a unit, and prints durations in a form that can be parsed again.
 
 use bytesize::ByteSize;
+use jiff::Span;
+use jiff::fmt::friendly::{Designator, SpanParser, SpanPrinter};
 use std::time::Duration;
+
+const DAY_SECONDS: u64 = 86_400;
+/// A duration has no calendar, so a month is 30.44 days, and a year is 365.25 days.
+const MONTH_SECONDS: u64 = 2_630_016;
+const YEAR_SECONDS: u64 = 31_557_600;
+/// The most years that a [`Span`] holds.
+const MAX_YEARS: u64 = 19_998;
 
 /// Parses a positive size in bytes: `256MiB`, `1.5 GB`, `512k`, `2Gi`. Units with an `i` are powers of 1,024, and the
 /// others are powers of 1,000.
@@ -33,8 +42,48 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if text.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M") {
         return Err("the unit `M` is ambiguous; write `m` for minutes, or `months`".to_owned());
     }
-    humantime::parse_duration(text.trim())
-        .map_err(|_| "invalid duration; expected a number and a unit, for example 30s or 500ms".to_owned())
+    let invalid = || "invalid duration; expected a number and a unit, for example 30s or 500ms".to_owned();
+    match text.trim() {
+        "0" => Ok(Duration::ZERO),
+        text => SpanParser::new().parse_span(text).ok().and_then(length_of).ok_or_else(invalid),
+    }
+}
+
+/// Returns `None` for a negative span.
+fn length_of(span: Span) -> Option<Duration> {
+    let calendar = [
+        (span.get_years().into(), YEAR_SECONDS),
+        (span.get_months(), MONTH_SECONDS),
+        (span.get_weeks(), 7 * DAY_SECONDS),
+        (span.get_days(), DAY_SECONDS),
+    ];
+    let seconds = calendar.into_iter().map(|(count, unit)| Some(u64::try_from(count).ok()? * unit));
+    let clock = Duration::try_from(span.years(0).months(0).weeks(0).days(0)).ok()?;
+    Some(Duration::from_secs(seconds.sum::<Option<u64>>()?) + clock)
+}
+
+/// Formats a duration without rounding: `250ms`, `2m 5s`, `3days 4h`.
+pub fn format_duration(duration: Duration) -> String {
+    let mut rest = duration.as_secs();
+    let [years, months, days] = [YEAR_SECONDS, MONTH_SECONDS, DAY_SECONDS].map(|unit| {
+        let count = rest / unit;
+        rest %= unit;
+        count.min(MAX_YEARS).cast_signed()
+    });
+    let calendar = Span::new().years(years).months(months).days(days);
+    let clock = Duration::new(rest, duration.subsec_nanos());
+    let calendar_text = || SpanPrinter::new().designator(Designator::Verbose).span_to_string(&calendar);
+    let clock_text = || SpanPrinter::new().designator(Designator::HumanTime).unsigned_duration_to_string(&clock);
+    match (calendar.is_zero(), clock.is_zero()) {
+        (true, _) => clock_text(),
+        (false, true) => calendar_text(),
+        (false, false) => format!("{} {}", calendar_text(), clock_text()),
+    }
+}
+
+/// Like [`format_duration`], for a number of milliseconds.
+pub fn format_millis(millis: u64) -> String {
+    format_duration(Duration::from_millis(millis))
 }
 
 #[cfg(test)]
@@ -59,6 +108,28 @@ mod tests {
         for (text, cause) in [("10Mb", "bits"), ("10Mbit", "bits"), ("0B", "than 0"), ("99999999999GiB", "large")] {
             assert!(parse_size(text).is_err_and(|error| error.contains(cause)), "{text}");
         }
+    }
+
+    #[test]
+    fn durations_accept_common_spellings() {
+        for text in ["90m", "90min", "90 minutes", "1h30m", "1h 30m", "1hr 30mins", "1.5h", " 5400s\r", "5400000ms"] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_mins(90)), "{text}");
+        }
+        for text in ["7d", "7days", "1w", "1 week", "168h", "6d 24h"] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_hours(168)), "{text}");
+        }
+        assert_eq!(["0", "0s"].map(parse_duration), [Ok(Duration::ZERO), Ok(Duration::ZERO)]);
+        for text in ["", "5", "-5s", "-1d", "1h ago", "s", "99999years"] {
+            assert!(parse_duration(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn durations_are_printed_as_they_are_parsed() {
+        for text in ["0s", "250ms", "2m 5s", "1day", "7days", "6months", "2years 1month 15days 5h 59m 1s 123ms 456us"] {
+            assert_eq!(format_duration(parse_duration(text).unwrap()), text);
+        }
+        assert!(format_duration(Duration::MAX).starts_with("19998years"));
     }
 
     #[test]

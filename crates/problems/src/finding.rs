@@ -197,6 +197,6 @@ pub(crate) fn format_free_space(bytes: u64) -> String {
 }
 
 pub(crate) fn format_skew(offset_ms: i64) -> String {
-    let distance = humantime::format_duration(Duration::from_secs(offset_ms.unsigned_abs() / 1000));
+    let distance = longshore_input::format_duration(Duration::from_secs(offset_ms.unsigned_abs() / 1000));
     format!("{distance} {}", if offset_ms < 0 { "behind" } else { "ahead" })
 }

@@ -2,7 +2,6 @@
 
 use longshore_wire::{NodeId, legacy, shorten};
 use serde::{Deserialize, Serialize};
-use std::time::{Duration, UNIX_EPOCH};
 
 /// The caller name (`who`) recorded for events that the cluster itself caused.
 pub const CLUSTER_ACTOR: &str = "cluster";
@@ -100,13 +99,6 @@ pub fn list_names(names: &[String]) -> String {
         (first, []) => first.join(", "),
         (first, rest) => format!("{} and {} more", first.join(", "), rest.len()),
     }
-}
-
-/// Formats a Unix time as RFC 3339 with milliseconds.
-pub fn format_time(unix_ms: u64) -> String {
-    /// The last millisecond of the year 9999 as a Unix time, the latest that RFC 3339 can represent.
-    const END_OF_9999: u64 = 253_402_300_799_999;
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(END_OF_9999))).to_string()
 }
 
 /// Whether `kind` equals `pattern`, or starts with it and a dot. Both `node` and `node.*` match `node.lost`.

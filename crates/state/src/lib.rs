@@ -57,7 +57,7 @@ pub use auth::tokens::{JoinGrant, MAX_TOKENS, Scope, Token};
 pub use command::{Command, Proposal, SpacePriority, Writer};
 pub use deadlines::Deadlines;
 pub use dedup::DEFAULT_DEDUP_CAPACITY;
-pub use event::{AUDIT_DROPPED_KIND, CLUSTER_ACTOR, Category, NewEvent, format_time, kind_matches, list_names};
+pub use event::{AUDIT_DROPPED_KIND, CLUSTER_ACTOR, Category, NewEvent, kind_matches, list_names};
 pub use events::read::{EVENT_KINDS, Event, check_kind};
 pub use events::writes::DataWrite;
 pub use flows::Flows;

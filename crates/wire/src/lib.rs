@@ -47,6 +47,7 @@ pub mod settings;
 pub mod shell;
 pub mod site_dir;
 pub mod task;
+pub mod time;
 pub mod topic;
 pub mod upgrade;
 pub mod uri;

@@ -10,6 +10,7 @@ pub(super) mod page;
 use crate::data_dir::create_private_dir;
 use journal::{Journal, JournalFields};
 use longshore_archive::space::Space;
+use longshore_wire::time::format_system_time;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -98,7 +99,7 @@ impl LogWriter {
     }
 
     fn write_to_file(&mut self, stream: &str, text: &[u8]) -> u64 {
-        let prefix = format!("{} {}", humantime::format_rfc3339_millis(SystemTime::now()), self.run);
+        let prefix = format!("{} {}", format_system_time(SystemTime::now()), self.run);
         let mut lines = Vec::new();
         let mut count = 0;
         if let Some((lost, error)) = self.lost.take() {

@@ -5,6 +5,7 @@ use crate::common::plan;
 use crate::output;
 use longshore_api::Danger;
 use longshore_api::instances::{InstancePlan, RolloutOptions, UnsettledReason, Window};
+use longshore_input::format_millis;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -135,8 +136,8 @@ pub(super) fn compare_options(from: Option<&RolloutOptions>, to: Option<&Rollout
         [
             ("rollout.batch", json!(stored.batch.map(|batch| batch.to_string()))),
             ("rollout.max_failures", json!(stored.max_failures)),
-            ("rollout.deadline", json!(stored.deadline_ms.map(options::format_millis))),
-            ("rollout.min_ready", json!(stored.min_ready_ms.map(options::format_millis))),
+            ("rollout.deadline", json!(stored.deadline_ms.map(format_millis))),
+            ("rollout.min_ready", json!(stored.min_ready_ms.map(format_millis))),
             ("rollout.auto_rollback", json!(stored.auto_rollback)),
             ("rollout.canary", json!(stored.canary)),
             ("rollout.freeze", json!(stored.freeze)),

@@ -113,13 +113,9 @@ pub(super) fn print_runs(instance: &Instance) -> anyhow::Result<()> {
     runs.sort_by_key(|(_, run)| Reverse(run.started));
     let mut table = Table::new(&["STARTED", "TASK", "TOOK", "RESULT"], false);
     for (task, run) in runs.into_iter().take(MAX_LISTED_RUNS) {
-        let duration = humantime::format_duration(Duration::from_secs(run.duration_ms.saturating_add(500) / 1000));
-        table.add_row(vec![
-            output::format_timestamp(run.started),
-            cell(&task.task),
-            duration.to_string(),
-            format_result(run),
-        ]);
+        let duration =
+            longshore_input::format_duration(Duration::from_secs(run.duration_ms.saturating_add(500) / 1000));
+        table.add_row(vec![output::format_timestamp(run.started), cell(&task.task), duration, format_result(run)]);
     }
     output::line("")?;
     table.print()

@@ -4,6 +4,7 @@ use super::{LogContent, LogItem, LogSelection, Origin};
 use bytes::Bytes;
 use longshore_state::Node;
 use longshore_wire::log::{LogLine, LogPage, LogRequest};
+use longshore_wire::time::parse_time;
 use longshore_wire::{Code, Failure, TaskId};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -191,8 +192,7 @@ impl LogSource {
         let previous_count = self.lines.len();
         for line in text.split_inclusive(|byte| *byte == b'\n') {
             let Some(parsed) = LogLine::parse(line) else { continue };
-            self.latest_time =
-                humantime::parse_rfc3339(parsed.time).map_or(self.latest_time, |time| time.max(self.latest_time));
+            self.latest_time = parse_time(parsed.time).map_or(self.latest_time, |time| time.max(self.latest_time));
             self.lines.push_back((self.latest_time, text.slice_ref(line)));
             self.buffered_bytes += line.len();
         }

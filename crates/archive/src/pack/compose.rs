@@ -266,7 +266,7 @@ impl<'a> Project<'a> {
 
     fn grace_periods(&self) -> impl Iterator<Item = (&String, Duration)> {
         entries(&self.model["services"]).filter_map(|(name, service)| {
-            Some((name, humantime::parse_duration(service["stop_grace_period"].as_str()?).ok()?))
+            Some((name, longshore_input::parse_duration(service["stop_grace_period"].as_str()?).ok()?))
         })
     }
 
@@ -281,7 +281,7 @@ impl<'a> Project<'a> {
         let timeout = self.settings.stop_timeout_ms.map_or(Duration::MAX, Duration::from_millis);
         let of_app = Vec::from_iter(self.site.iter().flat_map(|_| app.grace_periods()).map(|(_, grace)| grace));
         self.grace_periods().filter(move |(_, grace)| *grace > timeout && !of_app.contains(grace)).map(move |(name, grace)| {
-            let [grace, timeout] = [grace, timeout].map(humantime::format_duration);
+            let [grace, timeout] = [grace, timeout].map(longshore_input::format_duration);
             format!(
                 "service '{name}' has a stop_grace_period of {grace}, but is killed after {timeout}; raise `stop.timeout` in app.toml"
             )

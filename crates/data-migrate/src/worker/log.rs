@@ -18,8 +18,7 @@ pub(super) fn convert(task: &Path, target: &Path) -> io::Result<()> {
     let mut files = VecDeque::new();
     let mut current = Vec::new();
     for path in [task.join("log.1"), task.join("log")].iter().filter(|path| path.is_file()) {
-        let modified = path.metadata()?.modified()?.max(std::time::UNIX_EPOCH);
-        let time = humantime::format_rfc3339_millis(modified).to_string();
+        let time = longshore_wire::time::format_system_time(path.metadata()?.modified()?);
         let mut input = BufReader::new(File::open(path)?);
         let mut text = Vec::new();
         while input.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut text)? > 0 {

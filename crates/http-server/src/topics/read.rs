@@ -8,12 +8,9 @@ use longshore_api::Lines;
 use longshore_api::kv::Encoding;
 use longshore_api::topics::{self as api, GapReason, ReadError, ReadProgress, RecordGap, RecordLine, RecordsQuery};
 use longshore_wire::Failure;
+use longshore_wire::time::format_time;
 use longshore_wire::topic::{Gap, Item, Page, Read, Record, Start, TopicReply, TopicRequest};
-use std::time::{Duration, UNIX_EPOCH};
 use tokio_util::sync::CancellationToken;
-
-/// The end of the year 9999, the last time that RFC 3339 can represent.
-const MAX_TIME_MS: u64 = 253_402_300_799_999;
 
 /// Handles the request that streams a topic's records as JSON lines.
 pub(super) async fn read<S: Store>(
@@ -119,10 +116,6 @@ fn describe(item: Item) -> RecordLine {
             })
         }
     }
-}
-
-fn format_time(unix_ms: u64) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(MAX_TIME_MS))).to_string()
 }
 
 /// Validates the query, and builds the request for the first page.

@@ -2,7 +2,6 @@
 
 use crate::Problem;
 use longshore_wire::topic::{EVENTS, Retention};
-use std::time::Duration;
 
 /// Parses `7d`, `1GiB`, `100000`, `consumed` or `all`.
 ///
@@ -34,7 +33,7 @@ pub fn format_retention(topic: &str, keep: Retention) -> String {
         Retention::Consumed => "consumed".to_owned(),
         Retention::Records(count) => count.to_string(),
         Retention::AgeMs(age) if age.is_multiple_of(DAY_MS) => format!("{}d", age / DAY_MS),
-        Retention::AgeMs(age) => humantime::format_duration(Duration::from_millis(age)).to_string(),
+        Retention::AgeMs(age) => longshore_input::format_millis(age),
         Retention::Bytes(bytes) => {
             let (unit, size) = UNITS.into_iter().find(|(_, size)| bytes.is_multiple_of(*size)).unwrap_or(("B", 1));
             format!("{}{unit}", bytes / size)

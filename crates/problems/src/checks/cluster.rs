@@ -3,10 +3,11 @@
 use crate::finding::{Finding, Scope, format_count, format_free_space, format_skew};
 use crate::scan::{DAY_MS, Inputs};
 use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject};
-use longshore_state::{State, format_time, list_names};
+use longshore_state::{State, list_names};
 use longshore_wire::diagnostics::{Diagnostics, clock_skew_ms};
 use longshore_wire::info::DiskLevel;
 use longshore_wire::peer::{MAX_LAG_ENTRIES, NodeHealth};
+use longshore_wire::time::format_time;
 use longshore_wire::{Code, NodeId};
 use std::collections::BTreeSet;
 
@@ -150,7 +151,7 @@ fn check_report(inputs: &Inputs, report: &Diagnostics, title: &str, findings: &m
         let message = format!("{title}: its certificate {}", if has_expired { "has expired" } else { "expires soon" });
         let advice = "Renew the certificates in `tls.cert_file`. Keep the CA, or the key and subject of a self-signed one, because offline machines trust no other";
         let finding = Finding::fixed(Kind::CertificateExpiring, message, advice);
-        findings.push(finding.critical_if(has_expired).detail(format!("Valid until {}", format_time(expiry_ms))));
+        findings.push(finding.critical_if(has_expired).detail(format!("Valid until {}"(expiry_ms))));
     }
     if let Some(offset_ms) = clock_skew_ms(report.time_ms, inputs.now_ms) {
         let message = format!("{title}: its clock differs from that of {}", inputs.state.nodes().node_name(inputs.me));

@@ -14,7 +14,6 @@ use longshore_wire::level::INCIDENTS;
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::verdict::Verdict;
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::time::Duration;
 
 /// How long a new instance may wait for the placer.
 const START_GRACE_MS: u64 = 5000;
@@ -292,7 +291,7 @@ fn overdue(state: &State, instance: &Instance, run: &OverdueRun) -> Finding {
 }
 
 pub(super) fn overdue_predicate(limit_ms: u64) -> String {
-    format!("overdue: no successful run for more than {}", humantime::format_duration(Duration::from_millis(limit_ms)))
+    format!("overdue: no successful run for more than {}", longshore_input::format_millis(limit_ms))
 }
 
 fn describe_secret_rollout(rollout: &SecretRollout) -> String {

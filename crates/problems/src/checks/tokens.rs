@@ -3,7 +3,8 @@
 use crate::finding::Finding;
 use crate::scan::DAY_MS;
 use longshore_api::status::ProblemKind as Kind;
-use longshore_state::{Token, format_time};
+use longshore_state::Token;
+use longshore_wire::time::format_time;
 
 const NOTICE_MS: u64 = 7 * DAY_MS;
 /// A token with a shorter lifetime is meant to expire.
@@ -49,7 +50,7 @@ fn describe_expiry(token: &Token, expires_ms: u64) -> Finding {
             "Find it with `longshore token list`. Start the spares that have it before then, or give them a token with --hold",
         ),
     };
-    Finding::fixed(Kind::TokenExpiring, format!("{noun} expires at {}", format_time(expires_ms)), advice)
+    Finding::fixed(Kind::TokenExpiring, format!("{noun} expires at {}"(expires_ms)), advice)
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ pub(super) fn due_command(inputs: &Inputs) -> Option<ProblemCommand> {
     if inputs.state.open_problems().contains(&(Arc::clone(&problem), None)) {
         return None;
     }
-    let length = humantime::format_duration(Duration::from_secs(outage_ms / 1000));
+    let length = longshore_input::format_duration(Duration::from_secs(outage_ms / 1000));
     let message = format!("The control nodes had no quorum for about {length}, and could send no alert");
     let event = new_event("problem.opened", message.clone(), &problem, None)
         .with("count", 1)

@@ -2,6 +2,7 @@
 
 use crate::event::kind_matches;
 use crate::topics::{RecordRef, Topic, Topics};
+use longshore_wire::time::parse_time;
 use longshore_wire::topic::EVENTS;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -60,7 +61,7 @@ impl Event {
 
     /// The event's time in Unix milliseconds.
     pub fn time_ms(&self) -> u64 {
-        let since = humantime::parse_rfc3339(&self.time).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let since = parse_time(&self.time).and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         since.and_then(|since| since.as_millis().try_into().ok()).unwrap_or_default()
     }
 

@@ -4,9 +4,10 @@
 //! that need more than their share, and likewise among the kinds of each actor's records. A flood therefore displaces
 //! only records like its own.
 
-use crate::event::{CLUSTER_ACTOR, Category, NewEvent, format_time};
+use crate::event::{CLUSTER_ACTOR, Category, NewEvent};
 use crate::topics::{RecordRef, Topics};
 use longshore_wire::level::{LONG_LIFE, RIGHTS, SAFE_CHANGES};
+use longshore_wire::time::format_time;
 use longshore_wire::topic::EVENTS;
 use serde_json::json;
 use std::cmp::Reverse;

@@ -285,7 +285,7 @@ impl Run {
         if let Some(deadline) = self.timeout_at()
             && deadline <= now
         {
-            let timeout = humantime::format_duration(std::time::Duration::from_millis(deadline - self.launched_at));
+            let timeout = longshore_input::format_millis(deadline - self.launched_at);
             self.fail(format!("timed out after {timeout}"), now);
         }
         if let Some(pending_stop) = &mut self.pending_stop

@@ -3,7 +3,6 @@
 use super::Run;
 use longshore_wire::deployment::{MIN_READY_TIME_MS, Trial};
 use longshore_wire::task::TaskState;
-use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct TrialTimer {
@@ -37,7 +36,7 @@ impl TrialTimer {
                 let since = if let Some(Readiness::AwaitedSince(since)) = previous { since } else { now };
                 self.readiness = Some(Readiness::AwaitedSince(since));
                 if now >= since.saturating_add(deadline_ms) {
-                    let deadline = humantime::format_duration(Duration::from_millis(deadline_ms));
+                    let deadline = longshore_input::format_millis(deadline_ms);
                     run.fail(format!("not ready within {deadline}"), now);
                 }
             }

@@ -33,6 +33,7 @@ use hyper::Method;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use longshore_wire::Digest;
+use longshore_wire::time::parse_time;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -241,10 +242,7 @@ pub(crate) fn remove_project(socket: &str, name: &str) -> io::Result<()> {
 /// Whether the container exited so recently that its launcher may not have read the exit code yet.
 async fn exited_recently(engine: &Engine, name: &str) -> bool {
     let state = engine.state(name).await.unwrap_or_default();
-    state["FinishedAt"]
-        .as_str()
-        .and_then(|time| humantime::parse_rfc3339(time).ok())
-        .is_some_and(|time| time + SWEEP_MIN_AGE > SystemTime::now())
+    state["FinishedAt"].as_str().and_then(parse_time).is_some_and(|time| time + SWEEP_MIN_AGE > SystemTime::now())
 }
 
 /// Whether the container is running or could still be started.

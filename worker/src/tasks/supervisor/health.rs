@@ -6,6 +6,7 @@ use crate::tasks::machine::{HealthVerdict, Run};
 use crate::tasks::process::blocking;
 use crate::tasks::process::clock::boot_ms;
 use crate::tasks::setup::Context;
+use longshore_input::format_millis;
 use longshore_spawn::JoinSet;
 use longshore_wire::health::HealthCheck;
 use longshore_wire::task::TaskSpec;
@@ -161,10 +162,6 @@ impl HealthTracker {
         // Report with exponential backoff: the output may differ each time, and each new reason is a Raft log entry.
         self.failures.is_power_of_two().then_some(HealthVerdict::Starting(reason))
     }
-}
-
-fn format_millis(millis: u64) -> humantime::FormattedDuration {
-    humantime::format_duration(Duration::from_millis(millis))
 }
 
 #[cfg(test)]
