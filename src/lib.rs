@@ -33,7 +33,6 @@ async fn dispatch(Args { globals, command }: Args) -> anyhow::Result<()> {
         Command::Doctor(args) => local::doctor(&args, &globals).await,
         Command::Local(args) => local::on_site(args, &globals).await,
         Command::Recover(args) => local::recover(&args, globals.format()).await,
-        Command::Bench { arguments } => local::bench(&arguments, globals.format()),
         Command::Snapshot(Snapshot::Restore(args)) => local::restore(&args, globals.format()).await,
         Command::Version => about::version(globals.format()),
         command => longshore_cli::dispatch(Args { globals, command }).await,

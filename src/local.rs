@@ -1,6 +1,5 @@
 //! Commands that set up, check or repair a node on this machine, or that start their own cluster.
 
-mod bench;
 mod config;
 mod control_dir;
 mod dev;
@@ -14,7 +13,6 @@ mod recover;
 mod restore;
 mod review;
 
-pub(crate) use bench::bench;
 pub(crate) use config::config;
 pub(crate) use dev::dev;
 pub(crate) use discover::discover;

@@ -45,7 +45,7 @@ requests! {
         #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
         pub quota: Option<Option<u64>>,
         /// The maximum number of key writes per second.
-        #[serde(default, alias = "brake", deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
         pub write_limit: Option<Option<u32>>,
         /// The maximum number of workers per credential.
         #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
@@ -199,8 +199,6 @@ responses! {
         pub used: u64,
         /// The maximum number of key writes per second.
         pub write_limit: Option<u32>,
-        /// The former name of `write_limit`.
-        pub brake: Option<u32>,
         /// The maximum number of workers per credential.
         pub worker_limit: u32,
         /// After the quota was set: a warning if a control node has too little memory or disk space for it.

@@ -234,14 +234,6 @@ pub enum Command {
     Snapshot(snapshot::Snapshot),
     /// Recover from one control node after a permanent loss of quorum
     Recover(snapshot::Recover),
-    /// Benchmark this binary
-    ///
-    /// Needs longshore-bench, in the same directory or on the PATH.
-    Bench {
-        /// The benchmark, followed by its options; `longshore bench help` lists the benchmarks
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<OsString>,
-    },
     /// Print the version
     Version,
     /// Print a completion script for your shell
@@ -282,9 +274,7 @@ pub fn parse_selector(text: &str) -> Result<String, String> {
             "the selector is empty (is a shell variable unset?); use role=worker to select all workers".to_owned()
         );
     }
-    Selector::parse(&longshore_migrate::selector::translate_if_old_list(text))
-        .map(|selector| selector.to_string())
-        .map_err(|failure| failure.message)
+    Selector::parse(text).map(|selector| selector.to_string()).map_err(|failure| failure.message)
 }
 
 /// Parses `key=value`.

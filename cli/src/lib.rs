@@ -117,8 +117,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         | Command::Doctor(_)
         | Command::Local(_)
         | Command::Snapshot(Snapshot::Restore(_))
-        | Command::Recover(_)
-        | Command::Bench { .. } => Err(CliError::usage(NEEDS_ROLES).into()),
+        | Command::Recover(_) => Err(CliError::usage(NEEDS_ROLES).into()),
     }
 }
 

@@ -160,14 +160,12 @@ pub struct Api {
     pub tls: ApiTls,
     /// Whether workers may relay calls of the API. Each call needs a token.
     pub through_workers: bool,
-    /// Ignored, and accepted only for compatibility. TCP clients always need a token.
-    pub loopback: Option<String>,
 }
 
 impl Default for Api {
     fn default() -> Self {
         let listen = vec![([127, 0, 0, 1], 8138).into()];
-        Self { listen, socket: PathBuf::new(), tls: ApiTls::default(), through_workers: false, loopback: None }
+        Self { listen, socket: PathBuf::new(), tls: ApiTls::default(), through_workers: false }
     }
 }
 
@@ -384,8 +382,6 @@ pub struct Timers {
     /// A new binary must connect within this time, or the upgrade is rolled back.
     #[serde(with = "duration")]
     pub upgrade_grace: Duration,
-    /// Ignored, and accepted only for compatibility. Only `session_lost_after` closes a silent session.
-    pub ping_deadline: Option<String>,
 }
 
 impl Default for Timers {
@@ -403,7 +399,6 @@ impl Default for Timers {
             voter_grace: millis(10_000),
             ephemeral_grace: millis(600_000),
             upgrade_grace: millis(120_000),
-            ping_deadline: None,
         }
     }
 }

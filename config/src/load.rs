@@ -122,7 +122,7 @@ pub(crate) fn merge(
         logins.extend(toml::from_str::<Config>(&text).map_err(|error| file_error(&file, &text, &error))?.login);
         layers = layers.add_source(File::from_str(&text, FileFormat::Toml));
     }
-    for (key, value) in overrides(&environment) {
+    for (key, value) in overrides(&environment)? {
         layers = layers.set_override(key, value.as_str()).map_err(ConfigError::Environment)?;
     }
     // The files are valid, so any error from here on comes from the environment.
@@ -194,7 +194,7 @@ fn keys_by_variable() -> BTreeMap<String, String> {
 /// Returns the keys that environment variables set. An unknown variable causes at most a warning, because other
 /// software may have set it. For example, Kubernetes sets `LONGSHORE_PORT` and others, without `__`, for a Service of
 /// that name.
-fn overrides(environment: &HashMap<String, String>) -> Vec<(String, &String)> {
+fn overrides(environment: &HashMap<String, String>) -> Result<Vec<(String, &String)>, ConfigError> {
     let known = keys_by_variable();
     let mut values = Vec::new();
     for (name, value) in environment.iter().filter(|(name, _)| name.starts_with("LONGSHORE_")) {
@@ -206,12 +206,14 @@ fn overrides(environment: &HashMap<String, String>) -> Vec<(String, &String)> {
             }
             values.push((key.clone(), value));
         } else if let Some(suggestion) = known.keys().find(|known| known.replace("__", "_") == *name) {
-            tracing::warn!("environment variable {name} is ignored; did you mean {suggestion}?");
+            // Ignoring it could start the node under another name, or on an empty data directory.
+            let message = format!("{name} needs two underscores after its section; rename it to {suggestion}");
+            return Err(ConfigError::Environment(config::ConfigError::Message(message)));
         } else if name.contains("__") {
             tracing::warn!("environment variable {name} is ignored: it matches no configuration key");
         }
     }
-    values
+    Ok(values)
 }
 
 /// Fills unset proxy keys from `HTTPS_PROXY` and `NO_PROXY`. As in curl, lower case wins and empty means unset.

@@ -290,6 +290,7 @@ fn environment_variables_set_keys() {
     let dir = config_dir(WORKER);
     for (name, value, expected) in [
         ("LONGSHORE_CONTROL__VOTERS", "many", "control.voters"),
+        ("LONGSHORE_NODE_DATA_DIR", "data", "rename it to LONGSHORE_NODE__DATA_DIR"),
         ("LONGSHORE_TIMERS__HEARTBEAT", "5", "'5': invalid duration"),
         ("LONGSHORE_LISTEN__ADVERTISE", "x", "uri"),
     ] {
@@ -307,7 +308,6 @@ fn a_variable_that_sets_no_key_is_ignored() {
         ("LONGSHORE_API_SERVICE_PORT_WSS", "8143"),
         ("LONGSHORE_NODE_SERVICE_HOST", "10.96.0.17"),
         ("LONGSHORE_NODE__NAEM", "x"),
-        ("LONGSHORE_NODE_NAME", "x"),
     ];
     assert_eq!(load_in(config_dir(WORKER).path(), &unrelated).unwrap().node.name, "edge-7");
 }

@@ -30,23 +30,12 @@ pub(crate) fn load(args: &ConfigFile) -> anyhow::Result<Config> {
 
 /// Loads the configuration files, and applies overrides from the environment.
 pub(crate) fn load_files(file: &Path) -> anyhow::Result<Config> {
-    let config = longshore_config::load(file, environment())?;
-    if config.api.loopback.is_some() {
-        tracing::warn!("api.loopback is ignored: TCP always needs a token (`longshore token create`)");
-    }
-    if config.timers.ping_deadline.is_some() {
-        tracing::warn!(
-            "timers.ping_deadline is ignored; use timers.session_lost_after to set the timeout for silent sessions"
-        );
-    }
-    Ok(config)
+    Ok(longshore_config::load(file, environment())?)
 }
 
 /// Returns the environment variables, skipping those that are not UTF-8, which cannot be valid settings.
 pub(super) fn environment() -> impl Iterator<Item = (String, String)> {
-    let variables =
-        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    longshore_migrate::rename_old_variables(variables)
+    std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
 /// Returns the DNS resolver options.

@@ -26,7 +26,12 @@ impl Fixture {
         let dir = TempDir::new().unwrap();
         let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/crates/data-migrate/fixtures/650837d.tar.gz");
         assert!(Command::new("tar").args(["-xmzf", archive, "-C"]).arg(dir.path()).status().unwrap().success());
-        let expected = serde_json::from_slice(&fs::read(dir.path().join("expected.json")).unwrap()).unwrap();
+        let mut expected: Value = serde_json::from_slice(&fs::read(dir.path().join("expected.json")).unwrap()).unwrap();
+        // The upgrade steps of 0.10.0, which has removed two keys, a command and a field.
+        let remove_keys = "sed -i '/^loopback =/d; /^ping_deadline =/d' *.toml";
+        assert!(Command::new("sh").args(["-c", remove_keys]).current_dir(&dir).status().unwrap().success());
+        expected["answers"].as_object_mut().unwrap().remove("cluster brake");
+        expected["answers"]["cluster quota"].as_object_mut().unwrap().remove("brake");
         Self { _tasks: TaskReaper(dir.path().to_owned()), dir, subnet: Subnet::allocate(), expected }
     }
 
@@ -34,15 +39,14 @@ impl Fixture {
         self.dir.path().join(name)
     }
 
-    /// Starts a node with its old configuration, on this test's addresses. The environment variables use
-    /// their old names.
+    /// Starts a node with its old configuration, on this test's addresses.
     fn start(&self, name: &str, data: &str) -> Process {
         let config = self.path(&format!("{name}.toml"));
         let zero = self.subnet.host(0).to_string();
         let text = fs::read_to_string(&config).unwrap().replace("127.6.50.", zero.trim_end_matches('0'));
         fs::write(&config, text).unwrap();
-        let node = Process::new(name, config).with_env("LONGSHORE_NODE_DATA_DIR", self.path(data).to_str().unwrap());
-        let mut node = node.with_env("LONGSHORE_WORKER_ON_STOP", "stop");
+        let node = Process::new(name, config).with_env("LONGSHORE_NODE__DATA_DIR", self.path(data).to_str().unwrap());
+        let mut node = node.with_env("LONGSHORE_WORKER__ON_STOP", "stop");
         node.start(&[]);
         node
     }
@@ -115,7 +119,6 @@ fn cluster_killed_during_writes_migrates_with_its_keys_workers_and_data() {
     }
     assert!(!has(json!({"key": "uncommitted"})));
 
-    controls[0].wait_log(&["api.loopback is ignored"]);
     let anonymous = Cli::new(&format!("http://{}:8138", old.subnet.host(1)));
     assert_eq!(anonymous.run(&["node", "list"]).status.code(), Some(7));
     assert_tasks_resume(&old);
@@ -142,7 +145,7 @@ fn assert_tasks_resume(old: &Fixture) {
     old.wait_for_output("notes", "start 1 of version 1");
     old.wait_for_output("notes", r#"start 2 of version 1 with {"word":"kept"}"#);
     // No worker has version 2 yet, and only this instance's data remains.
-    old.json("flow start notes --name stopped --where node=worker-1");
+    old.json("flow start notes --name stopped --where name=worker-1");
     old.wait_for_output("stopped", "start 2 of version 2");
     assert!(!old.cli("control-1").text(&["task", "logs", "job"]).contains("start 2"));
 }
@@ -176,18 +179,13 @@ fn assert_responses_keep_their_fields(old: &Fixture) {
 /// Asserts that commands and API requests in the old build's format are still accepted.
 fn assert_old_requests_work(old: &Fixture) {
     const REQUEST_ID: &str = "01K00000000000000000000002";
-    assert_eq!(old.json("cluster brake")["brake"], 90_000);
-    assert_eq!(old.http("PUT", "/v1/cluster/limits", &json!({"brake": 500}), &[])["write_limit"], 500);
-    assert_eq!(old.json("node list --where core;master,!node=worker-1")[0]["name"], "worker-2");
+    assert_eq!(old.json("cluster write-limit")["write_limit"], 90_000);
     old.json("kv put watch 1");
     assert_eq!(old.json("kv delete watch")["existed"], true);
-    let put = |id: &str, repeat: &str| {
-        let headers = [format!("X-Longshore-Request-Id: {id}"), format!("X-Longshore-Repeat: {repeat}")];
-        old.http("PUT", "/v1/kv/new", &json!(1), &[&headers[0], &headers[1]])
+    let put = |id: &str| {
+        old.http("PUT", "/v1/kv/new", &json!(1), &[&format!("X-Longshore-Request-Id: {id}"), "X-Longshore-Since: 0"])
     };
-    assert_eq!(put("01K00000000000000000000001", "yes")["outcome"], "unknown", "this request ran before the migration");
-    let first = put(REQUEST_ID, "no");
-    assert_eq!((&first["created"], &put(REQUEST_ID, "yes")), (&json!(true), &first));
+    assert_eq!(put("01K00000000000000000000001")["outcome"], "unknown", "this request ran before the migration");
 
     let outcome = |id: &str| old.json(&format!("outcome worker-1 {id}"));
     assert_eq!(outcome(REQUEST_ID)["outcome"], "unknown");
@@ -217,26 +215,12 @@ fn old_snapshots_restore_and_old_data_dirs_recover() {
 fn old_commands_flags_and_configuration_keys_are_accepted() {
     let old = Fixture::unpack();
     assert_eq!(old.json("config check -c all-keys.toml")["valid"], true);
-    // `longshore-bench` tests its own flags.
-    for (command, flags) in
-        old.expected["flags"].as_object().unwrap().iter().filter(|(name, _)| !name.starts_with("bench "))
-    {
+    let is_removed = |command: &str| command.starts_with("bench") || command == "cluster brake";
+    for (command, flags) in old.expected["flags"].as_object().unwrap().iter().filter(|(name, _)| !is_removed(name)) {
         let help = old.cli("none").text(&command.split_whitespace().chain(["-h"]).collect::<Vec<_>>());
         for flag in flags.as_array().unwrap().iter().filter_map(Value::as_str) {
             // Hidden, and used by every test that calls `init`.
             assert!(help.contains(flag) || flag == "--iterations", "{command} {flag}");
         }
     }
-}
-
-#[test]
-fn bench_passes_its_arguments_to_the_sibling_binary() {
-    let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let binary = dir.path().join("longshore");
-    fs::hard_link(BINARY, &binary).unwrap();
-    let run =
-        || Command::new(&binary).env("PATH", dir.path()).args(["-o", "json", "bench", "kv", "--quick", "-h"]).output();
-    assert_eq!(run().unwrap().status.code(), Some(3));
-    std::os::unix::fs::symlink("/bin/echo", dir.path().join("longshore-bench")).unwrap();
-    assert_eq!(run().unwrap().stdout, b"--output=json kv --quick -h\n");
 }

@@ -1,5 +1,7 @@
 """Compares a release's OpenAPI document with the current one. Schema names and descriptions are ignored."""
 
+from shapes import is_removed
+
 # Each scope includes those before it.
 SCOPES = ["public", "metrics", "read", "operate", "admin"]
 # Tags that specify which callers may use an operation.
@@ -65,7 +67,7 @@ def breaking_changes(old, new):
             continue
         for fact in sorted(before - current[route]):
             # A request field may become optional, and a response field may become non-null.
-            if not fact.endswith(":null" if fact.startswith("response") else "!"):
+            if not fact.endswith(":null" if fact.startswith("response") else "!") and not is_removed(fact):
                 lines.append(f"{route}: lacks {fact}")
         for fact in sorted(current[route] - before):
             parent, dot, _ = fact.rpartition(".")

@@ -4,6 +4,8 @@ import re
 
 TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "number", float: "number"}
 NODE_ID = re.compile("[0-9A-Z]{26}")
+# The changelog of 0.10.0 gives the replacement for each.
+REMOVED_FIELDS = ("brake", "loopback", "ping_deadline")
 
 
 def shape(value, path=""):
@@ -16,6 +18,11 @@ def shape(value, path=""):
         for inner in value:
             entries |= shape(inner, f"{path}[]")
     return entries
+
+
+def is_removed(entry: str) -> bool:
+    """Whether a `PATH:TYPE` entry is about a field that was removed on purpose."""
+    return entry.rpartition(":")[0].rpartition(".")[2] in REMOVED_FIELDS
 
 
 def missing_entries(old, new, settled=True):
@@ -31,12 +38,14 @@ def missing_entries(old, new, settled=True):
         elif f"{path}:array" in new and f"{path}[]" not in paths:
             unset.append(f"{path}[")
     lost = set(old) - new - {f"{path}:null" for path in paths}
+    lost = {entry for entry in lost if not is_removed(entry)}
     return sorted(entry for entry in lost if not entry.startswith(tuple(unset)))
 
 
 def changed_values(old, new, ignore=(), path=""):
     """Describes each value of `old` that differs in `new`. Fields named in `ignore` are not compared."""
     if isinstance(old, dict) and isinstance(new, dict):
+        ignore = (*ignore, *REMOVED_FIELDS)
         pairs = [(key, value, new.get(key, "(absent)")) for key, value in old.items() if key not in ignore]
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         pairs = zip(range(len(old)), old, new)

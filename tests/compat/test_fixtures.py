@@ -173,6 +173,8 @@ class Fixtures(unittest.TestCase):
             lost = {
                 command: flags - current.get(command, set()) for command, flags in load("usage.json", fixtures).items()
             }
+            # The changelog of 0.10.0 gives the replacement.
+            lost.pop("bench", None)
             gone = lost.keys() - current.keys()
             # Since 0.3, a drain gives each task its stop timeout, which is also 10 s unless the app overrides it.
             for command in ("drain", "node drain") if release < (0, 3, 0) else ():

@@ -19,7 +19,6 @@ fn commands_that_need_the_roles_say_where_to_get_them() {
         "doctor -c node.toml",
         "snapshot restore a.snap -c node.toml",
         "recover -c node.toml",
-        "bench",
     ];
     assert!(ROLE_COMMANDS.iter().all(|command| lines.iter().any(|line| line.starts_with(command))));
     for line in lines {

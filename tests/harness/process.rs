@@ -16,8 +16,8 @@ pub(crate) const MACHINE_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/te
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The commands that the client lacks.
-pub(crate) const ROLE_COMMANDS: [&str; 10] =
-    ["dev", "init", "join", "run", "config", "discover", "doctor", "snapshot restore", "recover", "bench"];
+pub(crate) const ROLE_COMMANDS: [&str; 9] =
+    ["dev", "init", "join", "run", "config", "discover", "doctor", "snapshot restore", "recover"];
 
 pub(crate) fn client_binary() -> Result<PathBuf, String> {
     let path = Path::new(BINARY).with_file_name("longshore-cli");

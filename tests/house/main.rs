@@ -62,7 +62,6 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "longshore-discovery",
             "longshore-http",
             "longshore-input",
-            "longshore-migrate",
             "longshore-problems",
             "longshore-spawn",
             "longshore-state",

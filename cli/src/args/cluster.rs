@@ -29,7 +29,6 @@ pub enum Cluster {
         size: Option<LimitArg<u64>>,
     },
     /// Show or set the maximum write rate of the key-value store
-    #[command(alias = "brake")]
     WriteLimit {
         /// Total writes per second across all operators and apps; `off` disables the limit
         #[arg(value_parser = parse_write_limit)]

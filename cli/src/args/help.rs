@@ -11,7 +11,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Resources of apps", &["secret", "data", "service", "kv", "topic", "request", "outcome"]),
     ("Operate the cluster", &["cluster", "events", "webhook", "snapshot", "recover"]),
     ("Access", &["login", "logout", "token", "credential", "context"]),
-    ("Other", &["version", "completions", "man", "bench"]),
+    ("Other", &["version", "completions", "man"]),
 ];
 
 const CONCEPTS: &str = "An app has flows. A started flow is an instance, with one task on each worker it runs on.";

@@ -87,7 +87,7 @@ async fn limits<T>(
     new_value: Option<LimitArg<T>>,
     field: fn(&mut SetLimits) -> &mut Option<Option<T>>,
 ) -> anyhow::Result<()> {
-    let mut limits = match new_value {
+    let limits = match new_value {
         None => remote.api.call(cluster::LIMITS, []).await?,
         Some(LimitArg(value)) => {
             let mut change = SetLimits::default();
@@ -95,8 +95,6 @@ async fn limits<T>(
             remote.api.call(cluster::SET_LIMITS, []).body(&change).await?
         }
     };
-    // Release 0.1.0 omits the alias, and null would mean no limit.
-    limits.brake = limits.write_limit;
     warn(limits.warning.as_deref());
     remote.print(&limits, |limits| {
         let writes = limits.write_limit.map_or_else(|| "off".to_owned(), |writes| format!("{writes} writes/s"));

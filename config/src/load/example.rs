@@ -81,10 +81,9 @@ mod tests {
     #[test]
     fn every_key_has_a_valid_example() {
         let defaults = toml::Table::try_from(Config::default()).unwrap();
-        let undocumented = ["api.loopback", "timers.ping_deadline", "control.feature_level"];
         for key in super::super::keys_by_variable().into_values() {
             let (section, name) = key.split_once('.').unwrap();
-            if section != "listen" && !undocumented.contains(&key.as_str()) {
+            if section != "listen" && key != "control.feature_level" {
                 let value = example(&defaults, section, name).expect(&key);
                 assert!(!["[]", "\"\""].contains(&value.as_str()), "{key}");
                 toml::from_str::<Config>(&format!("{key} = {value}")).expect(&key);

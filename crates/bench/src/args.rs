@@ -34,24 +34,8 @@ pub(crate) struct Args {
     /// Run one short round as a smoke test; the results are not meaningful
     #[arg(long, global = true)]
     quick: bool,
-    #[command(flatten)]
-    _ignored: ClientOptions,
     #[command(subcommand)]
     pub(crate) command: Command,
-}
-
-// The global options of `longshore`, which `longshore bench` passes on if they follow the benchmark's name. They have no
-// effect, because each benchmark starts its own cluster.
-#[derive(Debug, clap::Args)]
-struct ClientOptions {
-    #[arg(long = "api", global = true, hide = true)]
-    _api: Option<String>,
-    #[arg(long = "token-file", global = true, hide = true)]
-    _token_file: Option<PathBuf>,
-    #[arg(long = "context", global = true, hide = true)]
-    _context: Option<String>,
-    #[arg(long = "timeout", global = true, hide = true, value_parser = longshore_input::parse_duration)]
-    _timeout: Option<Duration>,
 }
 
 /// The number and duration of benchmark rounds.
@@ -258,10 +242,10 @@ pub(crate) struct Push {
     #[arg(long, default_value_t = 512, value_name = "MIB", value_parser = parse_mebibytes)]
     pub(crate) size: u32,
     /// Transports to benchmark
-    #[arg(long, alias = "transport", value_delimiter = ',', default_value = "tcp,tls,wss")]
+    #[arg(long, value_delimiter = ',', default_value = "tcp,tls,wss")]
     pub(crate) transports: Vec<Transport>,
     /// Measure request latency, not throughput, during a transfer over a 100 Mbit/s link; needs root, `ip` and `tc`
-    #[arg(long, alias = "link")]
+    #[arg(long)]
     pub(crate) line: bool,
 }
 
@@ -456,20 +440,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_of_earlier_releases_are_accepted() {
-        for line in ["push --size 1GiB --transport tcp --link --time 8s", "workers --settle 1s", "kv --kills 3"] {
-            Args::try_parse_from(format!("longshore-bench {line}").split(' ')).unwrap();
-        }
+    fn sizes_are_in_mebibytes_and_leave_room_for_headers() {
         assert_eq!(
             ["64", "64MiB", "1GiB", "2GiB"].map(|text| parse_mebibytes(text).ok()),
             [Some(64), Some(64), Some(1023), None]
         );
-    }
-
-    #[test]
-    fn global_options_of_longshore_are_accepted() {
-        let line = "longshore-bench kv --quick --api http://127.0.0.1:8138 --timeout 5s --token-file token -o json";
-        assert!(Args::try_parse_from(line.split(' ')).is_ok());
-        assert!(Args::try_parse_from(["longshore-bench", "kv", "--time", "5M"]).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Converts the data of build 650837d: data directories, saved snapshots, environment variables and selectors.
+//! Converts the data of build 650837d: data directories and saved snapshots.
 //!
 //! No other crate knows those formats. The output uses the formats of release 0.1.0, which every later release reads,
 //! so this crate does not change when the formats evolve. All functions block, and leave current data untouched.
@@ -7,15 +7,12 @@
 
 mod command;
 mod control;
-mod environment;
 mod records;
 mod replay;
-pub mod selector;
+mod selector;
 mod snapshot;
 mod staging;
 mod worker;
-
-pub use environment::rename_old_variables;
 
 use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};

@@ -1,39 +1,10 @@
 //! Translates selectors of build 650837d, such as `core;group=a;master, !node=edge-7`, to the current grammar.
 
-use longshore_state::{Selector, State};
 use longshore_wire::NodeId;
 
 const MAX_SELECTOR_BYTES: usize = 4096;
 /// Words that refer to a node field unless they are quoted.
 const NODE_FIELDS: [&str; 7] = ["name", "id", "short_id", "role", "state", "wanted", "version"];
-
-/// Translates a selector if it makes sense only in the old grammar, and returns it unchanged otherwise.
-pub fn translate_if_old(text: &str, state: &State) -> String {
-    // `node=NAME` now compares a label, so it retains its old meaning only if no node has that label.
-    let name = text.trim().trim_start_matches('!').strip_prefix("node=");
-    let refers_to_node = name.is_some_and(|name| {
-        state.nodes().iter().any(|node| node.name == name || name.parse() == Ok(node.id))
-            && state.nodes().iter().all(|node| node.label("node").is_none())
-    });
-    if refers_to_node && let Some(translated) = translate(text) {
-        return translated;
-    }
-    translate_if_old_list(text)
-}
-
-/// The stateless part of [`translate_if_old`]: translates a list of terms or keys that the current grammar rejects.
-pub fn translate_if_old_list(text: &str) -> String {
-    // Spaces within a term, or operators of the current grammar, are more likely typos than part of an old label.
-    let is_plain = |part: &str| !part.trim().contains(|c: char| c.is_whitespace() || "&|()<>~*'\"".contains(c));
-    let is_list = text.contains([',', ';']) && text.split([',', ';', '=', '!']).all(is_plain) && !text.contains("!=");
-    if is_list
-        && Selector::parse(text).is_err()
-        && let Some(translated) = translate(text)
-    {
-        return translated;
-    }
-    text.to_owned()
-}
 
 /// Translates an old selector. Returns `None` if build 650837d would have rejected it.
 pub(crate) fn translate(old: &str) -> Option<String> {

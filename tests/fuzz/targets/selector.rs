@@ -7,9 +7,7 @@ pub(crate) fn run(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     // An older release may have stored any text.
     let _ = Selector::parse_for_flow(&text);
-    let translated = longshore_migrate::selector::translate_if_old_list(&text);
-    assert!(translated == text || Selector::parse(&text).is_err(), "a valid selector is never translated");
-    let Ok(typed) = Selector::parse(&translated) else { return };
+    let Ok(typed) = Selector::parse(&text) else { return };
     let stored = typed.to_string();
     assert_eq!(Selector::parse(&stored).expect("the server accepts what the client sends"), typed);
     match Selector::parse_for_flow(&stored) {

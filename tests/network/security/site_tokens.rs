@@ -282,11 +282,6 @@ fn every_route_enforces_token_restrictions() {
     for path in ["/v1/nodes/ours", "/v1/nodes?where=site"] {
         assert_eq!(fixture.call(&site, ("patch", path), r#"{"labels":{"gpu":true}}"#).0, 403, "{path}");
     }
-    for (method, path) in [("patch", "/v1/nodes"), ("get", "/v1/instances/web/logs")] {
-        let body_for =
-            |node| fixture.call(&site, (method, &format!("{path}?where=node%3D{node}")), r#"{"state":"ready"}"#).1;
-        assert!(body_for("theirs").contains("`node=theirs`"), "the old selector must not reveal that the node exists");
-    }
     let (_, web) = fixture.call(&site, ("get", "/v1/instances/web/logs"), "");
     assert!(web.contains("ours") && !web.contains("theirs"), "{web}");
     let (_, exec) = fixture.call(&site, ("get", "/v1/events/history?kind=exec"), "");

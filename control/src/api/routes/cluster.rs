@@ -119,14 +119,7 @@ async fn set_limits(api: Api, input: Input<0, (), SetLimits>) -> Result<ClusterL
 fn describe_limits(state: &State) -> ClusterLimits {
     let (used, quota) = state.kv_usage();
     let write_limit = state.cluster().and_then(|cluster| cluster.kv_write_limit);
-    ClusterLimits {
-        quota,
-        used,
-        write_limit,
-        brake: write_limit,
-        worker_limit: state.nodes().worker_limit(),
-        warning: None,
-    }
+    ClusterLimits { quota, used, write_limit, worker_limit: state.nodes().worker_limit(), warning: None }
 }
 
 /// Describes all registered control nodes, followed by any Raft members that are not registered.

@@ -97,7 +97,7 @@ async fn differences(api: Api, input: Input<1>) -> Result<Differences, Problem> 
 async fn list_projects(api: Api, input: Input<1, ProjectQuery>) -> Result<Vec<WorkerProjects>, Problem> {
     let ([app], ProjectQuery { instance, selector }) = (input.path, input.query);
     let state = api.read_best_effort().await;
-    let selector = selector.map(|text| parse_selector(&text, &state)).transpose()?;
+    let selector = selector.map(|text| parse_selector(&text)).transpose()?;
     let mut workers = Vec::from_iter(state.nodes().workers());
     workers.retain(|node| selector.as_ref().is_none_or(|it| it.matches(node, state.nodes().node_state(node))));
     let workers = workers.iter().map(|node| node.id).collect();

@@ -35,8 +35,7 @@ fn parse_selection(
         Some(LogFollow::ToEnd) => Follow::ToEnd,
         Some(LogFollow::Forever) => Follow::Forever,
     };
-    let selector =
-        query.selector.as_deref().map(|text| parse_selector(text, &site.view(api.group.state()))).transpose()?;
+    let selector = query.selector.as_deref().map(|text| parse_selector(text)).transpose()?;
     let site = site.selector().cloned();
     let filter = parse_filter(query)?;
     Ok(LogSelection {

@@ -38,7 +38,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nodes::Node>>>, Problem> {
     let site = input.extension::<Site>();
     let query = input.query;
-    let selector = parse_selector(&query.selector.unwrap_or_default(), &api.group.state())?;
+    let selector = parse_selector(&query.selector.unwrap_or_default())?;
     let full_state = api.read(query.consistency).await?;
     let state = site.view(Arc::clone(&full_state));
     let machines =
@@ -69,7 +69,7 @@ async fn list(api: Api, input: Input<0, NodeQuery>) -> Result<Reply<Json<Vec<nod
 async fn summary(api: Api, input: Input<0, NodeSummaryQuery>) -> Result<Summary, Problem> {
     let site = input.extension::<Site>();
     let query = input.query;
-    let selector = parse_selector(&query.selector.unwrap_or_default(), &api.group.state())?;
+    let selector = parse_selector(&query.selector.unwrap_or_default())?;
     let state = site.view(api.read(query.consistency).await?);
     let scan = status::scan_if(query.problems, &api, &state).await?;
     // `select` would also sort the nodes, which a count does not need.

@@ -23,7 +23,7 @@ async fn list(api: Api, input: Input<0, ServiceListQuery>) -> Result<Reply<Json<
     let site: Site = input.extension();
     let ServiceListQuery { selector, limit, after, consistency } = input.query;
     let state = api.read(consistency).await?;
-    let selector = selector.map(|text| parse_selector(&text, &site.view(state.clone()))).transpose()?;
+    let selector = selector.map(|text| parse_selector(&text)).transpose()?;
     let usage = collect_usage(&api, &state).await;
     let filter = WorkerFilter { site, selector };
     let reports = state.service_names().into_iter().map(|name| Report::new(&state, name, &usage, &filter));
@@ -45,7 +45,7 @@ async fn show(api: Api, input: Input<2, ServiceQuery>) -> Result<ServiceDetails,
     if !has_tasks && !is_declared {
         return Err(not_found(&service).into());
     }
-    let selector = selector.map(|text| parse_selector(&text, &view)).transpose()?;
+    let selector = selector.map(|text| parse_selector(&text)).transpose()?;
     let usage = collect_usage(&api, &state).await;
     let report = Report::new(&state, service, &usage, &WorkerFilter { site, selector });
     Ok(report.details(limit.unwrap_or(DEFAULT_LIMIT) as usize))

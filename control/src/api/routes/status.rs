@@ -30,7 +30,7 @@ async fn show(api: Api, input: Input<0, StatusQuery>) -> Result<Status, Problem>
     if by.as_deref() == Some("") {
         return Err(Problem::invalid("by: expected the name of a label"));
     }
-    let selector = selector.map(|text| parse_selector(&text, &site.view(api.group.state()))).transpose()?;
+    let selector = selector.map(|text| parse_selector(&text)).transpose()?;
     let scan = current_scan(&api).await?;
     let report = move || Viewer::new(&scan, &site, selector.as_ref()).report(by.as_deref(), limit as usize);
     Ok(spawn_blocking(report).await.map_err(|error| Failure::new(Code::Internal, error.to_string()))?)

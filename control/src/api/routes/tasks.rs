@@ -126,7 +126,7 @@ fn filter_by_status<'a>(
     tasks: impl Iterator<Item = &'a Task>,
     StatusFilter { selector, states, unhealthy, outdated, blocked, health: wanted_health }: StatusFilter,
 ) -> Result<impl Iterator<Item = &'a Task>, Problem> {
-    let selector = selector.map(|text| parse_selector(&text, state)).transpose()?;
+    let selector = selector.map(|text| parse_selector(&text)).transpose()?;
     if wanted_health == Some(TaskHealth::Other) {
         return Err(Problem::invalid("health: expected `starting`, `healthy`, `unhealthy` or `unknown`"));
     }

@@ -64,7 +64,7 @@ fn select<'a>(state: &'a State, query: &UsageQuery) -> Result<Vec<&'a Task>, Pro
         tasks.retain(|task| task.id == wanted.id);
     }
     if let Some(text) = &query.selector {
-        let selector = parse_selector(text, state)?;
+        let selector = parse_selector(text)?;
         let nodes: BTreeSet<NodeId> = state.nodes().select(&selector).into_iter().map(|node| node.id).collect();
         if nodes.is_empty() {
             return Err(selector.no_match_error().into());

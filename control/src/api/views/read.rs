@@ -44,8 +44,8 @@ impl Context {
 }
 
 /// Parses a selector. All routes use this function, so that a list shows exactly the nodes that a command would act on.
-pub(crate) fn parse_selector(text: &str, state: &State) -> Result<Selector, Problem> {
-    Ok(Selector::parse(&longshore_migrate::selector::translate_if_old(text, state))?)
+pub(crate) fn parse_selector(text: &str) -> Result<Selector, Problem> {
+    Ok(Selector::parse(text)?)
 }
 
 /// Runs work that reads every task of an instance. In a large fleet that would stall this thread's sessions and writes.

@@ -38,7 +38,7 @@ impl Targets<'_> {
     pub(crate) fn resolve(self, state: &State) -> Result<Vec<(NodeId, String)>, Problem> {
         let selected: Vec<&Node> = match (self.selector, self.nodes.as_slice(), self.task) {
             (Some(selector), [], _) => {
-                let selector = super::read::parse_selector(&selector, state)?;
+                let selector = super::read::parse_selector(&selector)?;
                 let workers: Vec<&Node> =
                     state.nodes().select(&selector).into_iter().filter(|node| node.is_worker()).collect();
                 if workers.is_empty() {

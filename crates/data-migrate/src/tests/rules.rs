@@ -128,18 +128,4 @@ fn translated_selectors_match_the_same_workers() {
         let matched = nodes.into_iter().filter_map(|node| node.name.strip_prefix("worker-"));
         assert_eq!(matched.collect::<String>(), expected, "{text}");
     }
-    let translate = |text: &str| selector::translate_if_old(text, &old.replay.state);
-    assert_eq!([translate("core, !gpu"), translate("node=worker-1")], ["core && !gpu", "name=worker-1"]);
-    for text in ["dc=eu, gpu", "node=unknown", "a || b, c", "core;group=a", "core;group!=a, b", "a b", "a,", ""] {
-        assert_eq!(translate(text), text);
-    }
-}
-
-#[test]
-fn old_variables_are_renamed_and_new_ones_win() {
-    let pair = |(name, value): (&str, &str)| (format!("LONGSHORE_{name}"), value.to_owned());
-    let input = [("NODE_NAME", "old"), ("NODE__NAME", "new"), ("NODE_DATA_DIR", "data"), ("API_PORT", "1")];
-    let data = std::path::absolute("data").unwrap();
-    let expected = [("API_PORT", "1"), ("NODE__DATA_DIR", data.to_str().unwrap()), ("NODE__NAME", "new")];
-    assert_eq!(rename_old_variables(input.into_iter().map(pair)).collect::<Vec<_>>(), expected.map(pair));
 }

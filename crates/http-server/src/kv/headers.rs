@@ -70,13 +70,10 @@ fn parse_uuid(text: &str) -> Option<RequestId> {
     u128::from_str_radix(&digits, 16).ok().filter(|_| is_valid).map(|bits| Ulid(bits).into())
 }
 
-/// Fills in a missing `X-Longshore-Since` for a client that marks its retries with `X-Longshore-Repeat: yes` instead.
-/// `index` must be a committed log index.
+/// Fills in a missing `X-Longshore-Since`, as for a first attempt. `index` must be a committed log index.
 pub fn default_since(headers: &mut HeaderMap, index: u64) {
-    if headers.contains_key(REQUEST_ID) && !headers.contains_key(SINCE) {
-        // For a retry, the original attempt may have been made at any index.
-        let is_first = headers.get("x-longshore-repeat").is_none_or(|repeat| repeat == "no");
-        headers.insert(SINCE, if is_first { index } else { 0 }.into());
+    if headers.contains_key(REQUEST_ID) {
+        headers.entry(SINCE).or_insert(index.into());
     }
 }
 

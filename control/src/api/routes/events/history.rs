@@ -35,7 +35,7 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
         .map(|since| parse_since(&since))
         .transpose()
         .map_err(|reason| Problem::invalid(format!("since: {reason}")))?;
-    let selector = selector.map(|text| read::parse_selector(&text, &api.group.state())).transpose()?;
+    let selector = selector.map(|text| read::parse_selector(&text)).transpose()?;
     let permit = api.event_readers.try_acquire()?;
     if consistency == Consistency::Linearizable {
         api.group.audit().queue.wait_until_committed().await;

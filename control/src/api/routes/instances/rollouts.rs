@@ -85,7 +85,7 @@ fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> 
         (Some(window), false) => Some(WindowChange::Set(options::parse_window(window, instance.window.as_ref())?)),
         (None, no_window) => (no_window && has_stored_settings).then_some(WindowChange::Remove),
     };
-    let stored = request.rollout_options.map(|stored| options::parse_stored(stored, state)).transpose()?;
+    let stored = request.rollout_options.map(options::parse_stored).transpose()?;
     let stored = stored.filter(|stored| has_stored_settings || *stored != RolloutDefaults::default());
     let mut overrides = options::parse_overrides(&request.rollout, state)?;
     if overrides.canary.is_none() && running_rollout(instance).is_some_and(|rollout| rollout.pending_canary().is_some())
@@ -94,7 +94,7 @@ fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> 
         let new_canary = stored.as_ref().and_then(|stored| stored.canary.clone());
         overrides.canary = new_canary.filter(|canary| instance.rollout_defaults.canary.as_ref() != Some(canary));
     }
-    let selector = request.selector.map(|text| parse_selector(&text, state)).transpose()?;
+    let selector = request.selector.map(|text| parse_selector(&text)).transpose()?;
     Ok(Update {
         instance: instance.name.clone(),
         expected: request.expected_revision,

@@ -58,7 +58,7 @@ pub(super) async fn update_all(
     input: Input<0, NodeSelector, NodeUpdate>,
 ) -> Result<Vec<nodes::Node>, Problem> {
     let site = authorize_site(&input)?;
-    let selector = parse_selector(&input.query.selector, &site.view(api.group.state()))?;
+    let selector = parse_selector(&input.query.selector)?;
     let (consents, change) = (input.consents(), input.body);
     let state = site.view(api.read(Consistency::Linearizable).await?);
     let is_applicable = |node: &&Node| change.state.is_none() || node.is_worker();
@@ -125,7 +125,7 @@ pub(super) async fn plan_labels(api: Api, input: Input<0, LabelTarget, NodeUpdat
             addressed_roles(&state, state.nodes().find_node(&name)?, &name, &input.body)?
         }
         LabelTarget { node: None, selector: Some(text) } => {
-            let selector = parse_selector(&text, &state)?;
+            let selector = parse_selector(&text)?;
             let selected = state.nodes().select(&selector);
             if selected.is_empty() {
                 return Err(selector.no_match_error().into());

@@ -28,8 +28,8 @@ pub(crate) fn parse_given(request: &StartRollout) -> Result<RolloutDefaults, Pro
 /// Parses what a rollout waits for: `canary` selects the tasks that change first, before an operator promotes the
 /// rollout, `now` ignores the maintenance window, and `freeze` selects the tasks that do not change.
 pub(crate) fn parse_overrides(request: &StartRollout, state: &State) -> Result<RolloutOverrides, Problem> {
-    let canary = request.canary.as_deref().map(|text| parse_canary(text, state)).transpose()?;
-    let freeze = request.freeze.as_deref().map(|text| parse_freeze(text, state)).transpose()?;
+    let canary = request.canary.as_deref().map(parse_canary).transpose()?;
+    let freeze = request.freeze.as_deref().map(parse_freeze).transpose()?;
     if state.level() < SAFE_CHANGES {
         // There are no canaries or windows yet, so a request to skip them must not require the higher level.
         return Ok(RolloutOverrides {
@@ -59,8 +59,8 @@ pub(crate) fn parse_start_flags(
 }
 
 /// Parses the rollout options to store with an instance.
-pub(crate) fn parse_stored(options: api::RolloutOptions, state: &State) -> Result<RolloutDefaults, Problem> {
-    let canary = options.canary.map(|text| parse_canary(&text, state)).transpose()?;
+pub(crate) fn parse_stored(options: api::RolloutOptions) -> Result<RolloutDefaults, Problem> {
+    let canary = options.canary.map(|text| parse_canary(&text)).transpose()?;
     Ok(RolloutDefaults {
         batch: options.batch.as_ref().map(parse_batch).transpose()?,
         max_failures: options.max_failures,
@@ -68,7 +68,7 @@ pub(crate) fn parse_stored(options: api::RolloutOptions, state: &State) -> Resul
         min_ready_ms: options.min_ready_ms,
         auto_rollback: options.auto_rollback,
         canary: canary.filter(|canary| *canary != Canary::Off),
-        freeze: options.freeze.map(|text| parse_freeze(&text, state)).transpose()?.filter(|text| !text.is_empty()),
+        freeze: options.freeze.map(|text| parse_freeze(&text)).transpose()?.filter(|text| !text.is_empty()),
     })
 }
 
@@ -126,19 +126,19 @@ fn check_deadline(deadline_ms: u64) -> Result<u64, Problem> {
 
 /// Parses a canary, the tasks that a rollout changes first: a number of tasks or a worker selector. An empty text means
 /// no canary.
-fn parse_canary(text: &str, state: &State) -> Result<Canary, Problem> {
+fn parse_canary(text: &str) -> Result<Canary, Problem> {
     if text.trim().is_empty() {
         return Ok(Canary::Off);
     }
     match text.parse().map_err(|error| Problem::invalid(format!("canary: {error}")))? {
-        Canary::Selector(selector) => Ok(Canary::Selector(parse_selector(&selector, state)?.to_string())),
+        Canary::Selector(selector) => Ok(Canary::Selector(parse_selector(&selector)?.to_string())),
         canary => Ok(canary),
     }
 }
 
 /// Returns the canonical form of a selector, which is empty for none.
-fn parse_freeze(text: &str, state: &State) -> Result<String, Problem> {
-    Ok(parse_selector(text.trim(), state)?.to_string())
+fn parse_freeze(text: &str) -> Result<String, Problem> {
+    Ok(parse_selector(text.trim())?.to_string())
 }
 
 #[cfg(test)]
