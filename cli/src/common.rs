@@ -6,6 +6,7 @@ pub(crate) mod delivery;
 pub(crate) mod failover;
 pub(crate) mod failures;
 pub(crate) mod fleet;
+pub(crate) mod floor;
 pub(crate) mod follow;
 pub(crate) mod instance;
 pub(crate) mod nodes;

@@ -2,6 +2,7 @@
 
 use crate::{Config, ConfigError, Listen, Login};
 use longshore_wire::Role;
+use longshore_wire::level::{FLOOR, FLOOR_RELEASE};
 use longshore_wire::uri::TlsVerify;
 use std::path::Path;
 
@@ -237,6 +238,12 @@ impl Validator<'_> {
             ),
             ("listen.uri", listen.iter().enumerate().any(is_duplicate), "two listeners have the same address"),
             ("control.voters", control.voters % 2 == 0 || control.voters > MAX_VOTERS, &voters_message),
+            // The supervisor of an upgrade sets it, so a trial from such a release ends before it has changed anything.
+            (
+                "control.feature_level",
+                node.roles.contains(&Role::Control) && control.feature_level.is_some_and(|level| level < FLOOR),
+                &format!("`node upgrade` needs release {FLOOR_RELEASE} on a control node; upgrade to that one first"),
+            ),
             ("limits.pending", limits.pending == 0, "must be greater than 0"),
             ("limits.pending_per_address", limits.pending_per_address == 0, "must be greater than 0"),
             ("limits.sessions", limits.sessions == 0, "must be greater than 0"),

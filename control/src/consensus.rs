@@ -14,7 +14,7 @@
 //! |---|---|
 //! | `group`, `engine`, `start`, `follow` | the handle for other modules, shared state, startup and background loops |
 //! | `proposals`, `reads`, `forward`, `confirm`, `freshness` | writes and reads |
-//! | `bootstrap`, `join`, `membership`, `leader_transfer`, `disk_guard` | membership and leadership |
+//! | `bootstrap`, `join`, `floor`, `membership`, `leader_transfer`, `disk_guard` | membership and leadership |
 //! | `machine`, `compaction`, `snapshot_transfer` | the applied state, log compaction and snapshot transfer |
 //! | `rpc`, `messages`, `adapter` | requests from other nodes, and the openraft integration |
 //! | `status`, `health`, `metrics` | observability |
@@ -26,6 +26,7 @@ mod compaction;
 mod confirm;
 mod disk_guard;
 mod engine;
+mod floor;
 mod follow;
 mod forward;
 mod freshness;

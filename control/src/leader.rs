@@ -124,6 +124,7 @@ impl LeaderContext {
         if leadership.is_leader && self.tenure.is_none() {
             let since = Instant::now();
             match self.group.read_index().await {
+                Ok(()) if self.group.is_below_floor() => (),
                 Ok(()) => self.tenure = Some(Tenure { term: leadership.term, since }),
                 Err(failure) => tracing::debug!(%failure, "the new leader has not applied all committed entries yet"),
             }

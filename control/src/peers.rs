@@ -31,6 +31,7 @@ use longshore_transport::{
     Admission, AuthenticatedLink, CloseInfo, DialOptions, Head, Identity, Keyring, RejectAll, Session, SessionHandler,
     SessionOptions, Stream,
 };
+use longshore_wire::level::{FLOOR_RELEASE, release_numbers};
 use longshore_wire::{ClusterUri, Code, Endpoint, Failure, NodeId, class};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -158,7 +159,7 @@ impl Peers {
 
     /// Starts a session with an authenticated control node, and serves it until it closes.
     pub(crate) fn adopt(&self, link: AuthenticatedLink) {
-        if let Some(reason) = self.ban_reason(link.peer.node) {
+        if let Some(reason) = self.ban_reason(link.peer.node).or_else(|| outdated_failure(&link.peer.release)) {
             self.reject(link, reason);
         } else if self.0.stop.is_cancelled() {
             self.reject(link, stopping_failure());
@@ -320,6 +321,19 @@ async fn run_supervised<F: Future<Output = ()>>(name: &str, run: impl FnMut() ->
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A leader below the floor would give this node workers that it cannot serve. Without sessions, the older nodes carry
+/// on until this release has the majority.
+fn outdated_failure(release: &str) -> Option<Failure> {
+    if release_numbers(release)? >= release_numbers(FLOOR_RELEASE)? {
+        return None;
+    }
+    let message = format!(
+        "release {release} cannot share a cluster with the new control nodes; install their release on every control node"
+    );
+    tracing::warn!("rejected a control node: {message}");
+    Some(Failure::new(Code::Unsupported, message))
 }
 
 /// Returns the error for work that is rejected because this control node is shutting down.

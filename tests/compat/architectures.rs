@@ -140,19 +140,3 @@ fn each_node_gets_the_file_for_its_architecture() {
     let upgraded = cli.text(&["node", "upgrade", "--timeout=90s", &runtime, &other, "--where", "name=w1"]);
     assert_eq!(upgraded, "w1 | runs release 9 of longshore-flow in new tasks\n");
 }
-
-#[test]
-fn upgrade_queries_a_worker_whose_architecture_is_unknown() {
-    // Below level 6 the cluster stores no platform, as for a worker of 0.1 or 0.2.
-    let single = SingleNode::start_with(|_, _| "[control]\nfeature_level = 5\n".to_owned());
-    let cli = single.cli();
-    let dir = single.dir.path();
-    let _worker = start_worker(&single);
-    assert!(cli.json(&["node", "show", "w1"])["platform"].is_null());
-    let good = compile_native_wrapper(&fake_release(dir, "good", 99, EXEC_REAL_BINARY));
-    let other = write_foreign_elf(dir, ELF_MACHINE_S390X);
-    for _ in 0..2 {
-        assert_eq!(cli.text(&["node", "upgrade", "--timeout=90s", &other, "w1", &good]), "w1 | runs release 9.0.0\n");
-        wait_responsive(&single, "w1");
-    }
-}

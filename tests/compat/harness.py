@@ -34,6 +34,8 @@ FIXTURES = RELEASES[0, 1, 0]
 RECORDING_DIR = Path("/tmp/longshore-fixtures")
 # In seconds. Generous, because no test depends on timing.
 TIMEOUT = 120
+# The lowest feature level at which a cluster serves.
+FLOOR_LEVEL = 13
 
 
 def binary_from_env(suffix):

@@ -32,6 +32,12 @@ class Fixtures(unittest.TestCase):
                 assert_same(line, old, cluster.lines(line))
             assert_webhook_delivers(responses)
 
+            def is_encrypted():
+                cluster.text("snapshot save sealed.snap")
+                return responses["webhook"]["url"].encode() not in (cluster.dir / "sealed.snap").read_bytes()
+
+            wait_for("the webhook, which 0.2.0 stored in plain text, to be encrypted", is_encrypted)
+
             before = {name: cluster.report(name, app="pinned") for name in ("db", "parts")}
             cluster.add("w1", NEW)
             for name, old in before.items():

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import engine
 import network
-from harness import TIMEOUT, Cluster, binary_from_env, feature_level, release, wait_for
+from harness import FLOOR_LEVEL, TIMEOUT, Cluster, binary_from_env, feature_level, release, wait_for
 from tour import MIN_READY_LEVEL, Tour, recorded_shapes
 
 OLD, NEW = binary_from_env("OLD"), binary_from_env("NEW")
 OLD_LEVEL, NEW_LEVEL = feature_level(OLD), feature_level(NEW)
-SECRETS_LEVEL, DEPLOYMENTS_LEVEL, COMPOSE_LEVEL, PROBLEMS_LEVEL = 6, 9, 10, 12
+SECRETS_LEVEL, DEPLOYMENTS_LEVEL, COMPOSE_LEVEL = 6, 9, 10
 SHAPES = recorded_shapes(release(OLD))
 PLACEMENTS = {"agent": "all", "solo": "one", "parts": "partitions:4"}
 SERVICE_LABEL = "label=com.docker.compose.service"
@@ -30,6 +30,8 @@ STACK = """services:
 volumes:
   rows:
 """
+
+needs_floor = unittest.skipIf(OLD_LEVEL < FLOOR_LEVEL, "of the old release, only the workers can mix with this one")
 
 
 class Writer:
@@ -155,12 +157,7 @@ class Interfaces(unittest.TestCase):
     def tour(self, cli, control, worker):
         with Cluster(cli) as cluster:
             cluster.start([control], [worker])
-            shapes = dict(SHAPES)
-            first_apply = "apply -f fleet.toml"
-            if (cli, control) == (NEW, OLD) and release(OLD) < (0, 9, 0) and first_apply in shapes:
-                # Only a control node of 0.9.0 can plan a version that is not deployed.
-                shapes[first_apply] = {it for it in shapes[first_apply] if not it.startswith(".changes[].plan")}
-            Tour(cluster, OLD_LEVEL, shapes).run()
+            Tour(cluster, OLD_LEVEL, SHAPES).run()
 
     def test_old_worker_with_new_control_node(self):
         self.tour(NEW, NEW, OLD)
@@ -180,21 +177,18 @@ class Interfaces(unittest.TestCase):
                 self.assertEqual(cluster.text(f"queue show {entry} --wait").strip(), "w1 | fixed")
             self.assertEqual(runs.read_text(), "ran\n")
 
+    @needs_floor
     def test_new_worker_with_old_control_node(self):
         self.tour(OLD, OLD, NEW)
 
+    @needs_floor
     def test_old_cli_with_new_nodes(self):
         with Cluster(OLD) as cluster:
             cluster.start([NEW], [NEW])
             wait_new_level(cluster)
-            if OLD_LEVEL > 2:
-                Tour(cluster, OLD_LEVEL, SHAPES).run()
-                return
-            # The only exception: a29bf41's CLI verifies a snapshot after saving it, and cannot read the new level.
-            Tour(cluster, OLD_LEVEL, SHAPES | {"snapshot save tour.snap": {"exit=1"}}).run()
-            self.assertIn("install release", cluster.run("snapshot save tour.snap").stderr)
-            self.assertFalse((cluster.dir / "tour.snap").exists())
+            Tour(cluster, OLD_LEVEL, SHAPES).run()
 
+    @needs_floor
     def test_new_cli_with_old_nodes(self):
         self.tour(NEW, OLD, OLD)
 
@@ -210,6 +204,7 @@ class Interfaces(unittest.TestCase):
 
 
 class Upgrades(unittest.TestCase):
+    @needs_floor
     def test_mixed_control_nodes_under_writes(self):
         with Cluster(NEW) as cluster:
             cluster.start([OLD, OLD, NEW], [OLD, NEW])
@@ -253,9 +248,11 @@ class Upgrades(unittest.TestCase):
             self.assertEqual([is_running(guard, OLD) for guard in guards], [True] * len(tasks))
             assert_controllable(cluster, tasks)
 
+    @needs_floor
     def test_node_upgrade_with_the_new_cli(self):
         self.upgrade(NEW, controls=3)
 
+    @needs_floor
     def test_node_upgrade_with_the_old_cli(self):
         self.upgrade(OLD, controls=1)
 
@@ -275,9 +272,6 @@ class Upgrades(unittest.TestCase):
                 self.assertEqual(tasks[name]["FIRST_RUN"], before["FIRST_RUN"])
             tasks |= start_tasks(cluster, "new-")
             self.assertEqual(level(cluster), OLD_LEVEL)
-            # The URL is invalid, so that the old release gets no webhook of a kind that it does not know.
-            warning = cluster.run("webhook add early x --kind problem", cli=NEW).stderr
-            self.assertEqual("announces no problems" in warning, OLD_LEVEL < PROBLEMS_LEVEL, warning)
             cluster.text("snapshot save held.snap", cli=OLD)
             switch_to(OLD)
             wait_all_running(cluster, OLD)
@@ -285,6 +279,7 @@ class Upgrades(unittest.TestCase):
         assert_undisturbed(cluster, tasks)
         assert_controllable(cluster, tasks)
 
+    @needs_floor
     def test_downgrade_with_node_upgrade(self):
         def upgrade(binary):
             # The old release recovers from a snapshot in this test, and from the log in the next one.
@@ -296,6 +291,7 @@ class Upgrades(unittest.TestCase):
             cluster.start([OLD], [OLD])
             self.upgrade_and_downgrade(cluster, upgrade)
 
+    @needs_floor
     def test_downgrade_by_package_until_the_hold_is_released(self):
         def install(binary):
             for node in cluster.nodes.values():
@@ -318,7 +314,8 @@ class Upgrades(unittest.TestCase):
             control.restart(NEW)
             cluster.wait_voters(3)
 
-    @unittest.skipUnless(release(OLD) >= (0, 7, 0) and engine.IS_AVAILABLE, "needs release 0.7.0, and Docker")
+    @unittest.skipUnless(engine.IS_AVAILABLE, "needs Docker")
+    @needs_floor
     def test_new_form_of_images_restarts_nothing_and_loads_on_an_old_worker(self):
         with engine.private_engine() as site, engine.private_engine() as packer, Cluster(NEW) as cluster:
 
@@ -361,7 +358,7 @@ class Upgrades(unittest.TestCase):
             mounted = docker.shell("docker exec $(docker ps -q) stat -c %i /app.sock || true")
             return mounted.strip() in [str(socket.stat().st_ino) for socket in sockets]
 
-        with engine.private_engine() as docker, Cluster(NEW) as cluster:
+        with engine.private_engine() as docker, Cluster(OLD) as cluster:
             cluster.env["DOCKER_HOST"] = docker.host
             cluster.start([OLD])
             cluster.add("w1", OLD, settings={"worker.runtimes": ["exec", "compose"]})
@@ -375,9 +372,8 @@ class Upgrades(unittest.TestCase):
             cluster.wait_tasks("stack", "running")
             wait_for("the container to have the new socket", has_current_socket)
 
-    @unittest.skipUnless(
-        OLD_LEVEL >= COMPOSE_LEVEL and engine.IS_AVAILABLE, "needs Compose in both releases, and Docker"
-    )
+    @unittest.skipUnless(engine.IS_AVAILABLE, "needs Docker")
+    @needs_floor
     def test_downgrade_and_upgrade_keep_a_compose_project_running(self):
         def install(binary):
             before = process("db"), process("web")
@@ -412,10 +408,8 @@ class Upgrades(unittest.TestCase):
             self.assertEqual(process("db"), db)
             install(OLD)
             change(4)
-            # Release 0.6.0 shares no containers with later ones, so the first change after each install restarts them.
-            starts = 3 if release(OLD) < (0, 7, 0) else 1
             rows = docker.shell(f"docker exec $(docker ps -q --filter {SERVICE_LABEL}=db) wc -l /db/rows")
-            self.assertEqual(rows, f"{starts} /db/rows")
+            self.assertEqual(rows, "1 /db/rows")
             cluster.text("flow stop stack --wait")
             self.assertEqual(docker.shell("docker ps -aq"), "")
 
@@ -452,7 +446,7 @@ class Upgrades(unittest.TestCase):
 
     @unittest.skipUnless(release(OLD) >= (0, 8, 0) and engine.IS_AVAILABLE, "needs release 0.8.0, and Docker")
     def test_an_adoption_that_an_old_worker_has_begun_carries_on(self):
-        with engine.private_engine() as docker, Cluster(NEW) as cluster:
+        with engine.private_engine() as docker, Cluster(OLD) as cluster:
             cluster.env["DOCKER_HOST"] = docker.host
             cluster.start([OLD])
             cluster.add("w1", OLD, settings={"worker.runtimes": ["compose"]})
@@ -501,6 +495,7 @@ class Networks(unittest.TestCase):
 
         wait_for("status to count the unencrypted sessions", counted)
 
+    @needs_floor
     def test_upgrade_on_plaintext_naptr_records(self) -> None:
         with network.on_plaintext_records(NEW, OLD) as cluster:
             self.upgrade(cluster)
@@ -508,6 +503,7 @@ class Networks(unittest.TestCase):
             self.wait_unencrypted(cluster, workers=4, control_nodes=3)
 
     @unittest.skipUnless(network.HAPROXY, "needs HAProxy")
+    @needs_floor
     def test_upgrade_behind_a_balancer_that_terminates_tls(self) -> None:
         with network.behind_balancer(NEW, OLD) as cluster:
             self.upgrade(cluster)
@@ -600,21 +596,13 @@ class Changes(unittest.TestCase):
             self.assertEqual(running(cluster), ["2", "2"])
 
     @unittest.skipIf(OLD_LEVEL >= MIN_READY_LEVEL, "the old release has --min-ready")
-    def test_min_ready_needs_the_new_level_and_an_old_worker_keeps_ten_seconds(self) -> None:
+    def test_an_old_worker_keeps_a_min_ready_of_ten_seconds(self) -> None:
         with Cluster(NEW) as cluster:
-            cluster.start([OLD], [OLD, NEW])
+            cluster.start([NEW], [OLD, NEW])
             cluster.deploy("first")
             cluster.text("flow start ledger --name ledger --wait")
             cluster.deploy("second")
             upgrade = "flow upgrade ledger --batch 100% --min-ready 1h"
-            self.assertNotEqual(cluster.run(f"{upgrade} --detach").returncode, 0)
-            self.assertIsNone(cluster.json("flow show ledger")["upgrade"])
-
-            cluster.nodes["c1"].restart(NEW)
-            wait_new_level(cluster)
-            for name in ("w1", "w2"):
-                cluster.nodes[name].wait_up()
-            # 0.1.0 stores no levels of workers, so the new control node records them after they have reconnected.
             wait_for("w2's level", lambda: cluster.api("GET /v1/nodes/w2")["feature_level"] == NEW_LEVEL)
             (warning,) = [
                 each for each in cluster.json(f"{upgrade} --dry-run")["plan"]["warnings"] if "min_ready" in each
@@ -647,16 +635,6 @@ class Changes(unittest.TestCase):
             self.assertIn("omitting w1", logs.stderr)
             self.assertNotIn("w1 |", logs.stdout)
             self.assertIn("w2 |", logs.stdout)
-
-    @unittest.skipIf(OLD_LEVEL >= DEPLOYMENTS_LEVEL, "the old release has shells")
-    def test_shell_names_the_old_control_node_of_a_worker(self) -> None:
-        with Cluster(NEW) as cluster:
-            cluster.start([OLD, NEW], [NEW, NEW, NEW])
-            advice = "control node 'c1', which needs release 0.5.0"
-            wait_for(
-                "a worker of the old control node",
-                lambda: any(advice in cluster.run(f"shell {name}", at="c2").stderr for name in ("w1", "w2", "w3")),
-            )
 
     @unittest.skipIf(OLD_LEVEL < SECRETS_LEVEL, "the old release has no secrets")
     def test_old_workers_get_new_secret_values(self):

@@ -136,7 +136,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ("cli/src", "main lib commands common client running descriptors args logging output legacy error"),
     (
         "cli/src/common",
-        "upgrade follow wait warnings plan sites progress delivery options arguments services instance task apps source nodes queue fleet shell streams failover failures reconnect remote",
+        "upgrade follow wait warnings plan sites progress delivery options arguments services instance task apps source nodes queue fleet shell streams failover failures floor reconnect remote",
     ),
     (
         "crates/state/src",

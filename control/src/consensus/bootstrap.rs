@@ -99,7 +99,7 @@ impl Group {
             self.spawn_loop(join::join_cluster(self.clone(), me.clone()));
             return Ok(());
         }
-        self.create_cluster(options, members.is_empty()).await
+        self.create_cluster(options, me, members.is_empty()).await
     }
 
     /// Probes the other nodes. Returns `true` if this node should create the cluster, and `false` if it should join
@@ -126,7 +126,7 @@ impl Group {
     }
 
     /// Initializes a single-node Raft group and commits its first entry. Safe to repeat after a crash.
-    async fn create_cluster(&self, options: Bootstrap, needs_init: bool) -> Result<(), GroupError> {
+    async fn create_cluster(&self, options: Bootstrap, me: &Join, needs_init: bool) -> Result<(), GroupError> {
         let engine = self.engine();
         let name = engine.peers.me().cluster.clone();
         if needs_init {
@@ -140,7 +140,8 @@ impl Group {
         let cluster_id = ClusterId::from(Ulid::generate());
         let init = Command::InitCluster { cluster_id, name: name.clone(), verifiers: options.verifiers };
         let voters = Command::SetVoters { desired: options.voters };
-        for outcome in self.propose(vec![init, voters]).await.map_err(GroupError::Bootstrap)? {
+        let (register, level) = (Command::RegisterControl(me.clone().into()), Command::SetLevel { level: me.level });
+        for outcome in self.propose(vec![init, voters, register, level]).await.map_err(GroupError::Bootstrap)? {
             outcome.map_err(GroupError::Bootstrap)?;
         }
         tracing::info!(cluster = name, id = %cluster_id, "created a new cluster");

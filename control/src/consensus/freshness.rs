@@ -67,9 +67,10 @@ impl Group {
         self.engine().freshness.get(node)
     }
 
-    /// Whether this node's state is fresh enough to manage workers.
+    /// Whether this node's state is fresh enough to manage workers. Below the floor, it never is.
     pub(crate) fn is_fresh(&self) -> bool {
         self.last_read_started_at(self.engine().node).is_some_and(|started| started.elapsed() < MAX_STATE_AGE)
+            && !self.is_below_floor()
     }
 }
 

@@ -3,12 +3,13 @@
 //! ```text
 //! no group yet           ─▶ discover peers and send each a join request; the leader adds this node to the group
 //! record out of date     ─▶ register again: name, addresses, release, boot id
+//! level below the floor  ─▶ raise it, once the record is current
 //! no leader for a while  ─▶ send join requests: this node may have been removed while it was offline
 //! ```
 //!
 //! This module never bootstraps a group, and does nothing on a node that is leaving.
 
-use super::{Group, status};
+use super::{Group, floor, status};
 use bytes::Bytes;
 use longshore_state::{Command, State};
 use longshore_wire::handshake::Membership;
@@ -133,12 +134,20 @@ pub(crate) async fn maintain_registration(group: Group, me: Join) {
     }
 }
 
-/// Registers this node again whenever its record is out of date.
+/// Registers this node again whenever its record is out of date, and raises a cluster that is below the floor.
 async fn update_record_loop(group: &Group, me: &Join) {
     let mut changed = group.changed();
     loop {
         changed.borrow_and_update();
-        if !is_member(group, me) || is_registration_current(&group.state(), me) {
+        let is_current = is_registration_current(&group.state(), me);
+        if is_current
+            && group.is_below_floor()
+            && let Err(failure) = floor::raise(group).await
+        {
+            tracing::info!(%failure, "failed to raise the cluster's feature level; will retry");
+            sleep(RECORD_UPDATE_DELAY).await;
+        }
+        if is_current || !is_member(group, me) {
             // Poll as well: the pin of the feature level is stored in a key, and key writes do not signal `changed`.
             if let Ok(Err(_)) = timeout(POLL_INTERVAL, changed.changed()).await {
                 return;

@@ -3,7 +3,7 @@
 //!
 //! A released level never changes. CONTRIBUTING.md says when a change needs a new one.
 
-/// The initial feature level of a new cluster.
+/// The feature level at which every log starts.
 pub const FIRST: u32 = 1;
 /// The feature level of release 0.1.0. It is assumed for a node that reports none.
 pub const FLEET: u32 = 2;
@@ -86,12 +86,21 @@ pub const EXPLAINED_ENDS: u32 = SITE_DIRS;
 pub const NAMED_TARGETS: u32 = SITE_DIRS;
 /// The feature level from which the defaults protect a task's data, a worker's identity and a version's images.
 pub const SAFE_DEFAULTS: u32 = 14;
+/// The lowest level at which a cluster serves, and the first release that supports it. Lower levels are only replayed.
+pub const FLOOR: u32 = SITE_DIRS;
+pub const FLOOR_RELEASE: &str = "0.9.0";
 /// The highest level that this build supports.
 pub const CURRENT: u32 = SAFE_DEFAULTS;
 
 /// The key with which an operator pins the cluster's feature level: the level does not rise while the key exists. It is
 /// an ordinary key so that every release can store it.
 pub const PIN_KEY: &str = "longshore/level-hold";
+
+/// Returns the numbers of a release such as `0.9.0+build`, by which releases are ordered.
+pub fn release_numbers(release: &str) -> Option<[u32; 3]> {
+    let numbers = release.split(['+', '-']).next()?.split('.').map(|number| number.parse().ok());
+    numbers.collect::<Option<Vec<u32>>>()?.try_into().ok()
+}
 
 /// The highest level among the features in use, or [`FIRST`]. Each feature is given as `(is_used, level)`.
 pub(crate) fn required(features: impl IntoIterator<Item = (bool, u32)>) -> u32 {

@@ -16,8 +16,8 @@ struct Fixture {
 impl Fixture {
     /// Starts the control node with the extra configuration `control_config` and both workers, stores the secret, and
     /// deploys version 1 of `till`.
-    fn start(control_config: &str) -> Self {
-        let single = SingleNode::start_with(|_, _| control_config.to_owned());
+    fn start() -> Self {
+        let single = SingleNode::start();
         let mut workers = ["north", "south"].map(|name| worker(&single, name, &single.wss_uri(), ""));
         for worker in &mut workers {
             worker.start(&[]);
@@ -78,7 +78,7 @@ impl Fixture {
 
 #[test]
 fn stored_canary_holds_a_rollout_until_it_is_promoted() {
-    let fixture = Fixture::start("");
+    let fixture = Fixture::start();
     fixture.start_flow(r#"{"rollout": {"canary": "name=north", "batch": "100%", "min_ready_ms": 1000}}"#);
     fixture.deploy(2, "");
     for invalid in [
@@ -116,7 +116,7 @@ fn stored_canary_holds_a_rollout_until_it_is_promoted() {
 
 #[test]
 fn tasks_that_a_change_has_not_reached_are_counted() {
-    let mut fixture = Fixture::start("");
+    let mut fixture = Fixture::start();
     fixture.start_flow(r#"{"where": "!closed", "rollout": {"batch": "100%", "min_ready_ms": 1000}}"#);
     let labels = fixture.ok("POST /v1/plans/labels?node=south", r#"{"labels": {"closed": true}}"#);
     assert_eq!(labels["plan"][0]["end"], json!(["south"]));
@@ -155,7 +155,7 @@ fn tasks_that_a_change_has_not_reached_are_counted() {
 
 #[test]
 fn a_task_that_crashes_after_its_rollout_is_counted_and_ranked_as_down() {
-    let fixture = Fixture::start("");
+    let fixture = Fixture::start();
     fixture.start_flow(r#"{"rollout": {"batch": "100%", "min_ready_ms": 1000}}"#);
     let dir = fixture.single.dir.path().join("till-2");
     apps::write(&dir, "till", "#!/bin/sh\n[ \"$BROKEN\" = no ] || exit 1\nexec sleep 600\n");
@@ -176,31 +176,4 @@ fn a_task_that_crashes_after_its_rollout_is_counted_and_ranked_as_down() {
         let counts = fixture.ok("GET /v1/summary/tasks?by=node&limit=1", "")["counts"].clone();
         if counts == json!({"south": 1}) { Ok(()) } else { Err(counts.to_string()) }
     });
-}
-
-#[test]
-fn below_level_9_only_requests_that_need_it_are_rejected() {
-    let fixture = Fixture::start("[control]\nfeature_level = 8\n");
-    fixture.start_flow(r#"{"rollout": {}}"#);
-    fixture.deploy(2, "");
-    for (request, body) in [
-        ("POST /v1/instances/till/upgrade", r#"{"canary": "1"}"#),
-        ("POST /v1/instances/till/upgrade", r#"{"canary": "1", "dry_run": true}"#),
-        ("POST /v1/instances/till/update", r#"{"rollout_options": {"batch": 1}}"#),
-        ("PUT /v1/secrets/till/db?revoke=true", "second"),
-    ] {
-        assert_eq!(fixture.call(request, body).json().unwrap()["code"], "unsupported", "{request} {body}");
-    }
-    let no_gates = json!({"canary": "", "now": true, "batch": "100%"});
-    let update = json!({"version": 2, "rollout": no_gates, "rollout_options": {}, "no_window": true});
-    fixture.ok("POST /v1/instances/till/update", &update.to_string());
-    let upgraded = fixture.wait_field("/upgrade/state", "complete");
-    assert_eq!(upgraded["upgrade"]["ready"], 2);
-    assert_eq!(
-        (&upgraded["unprotected"]["count"], &upgraded["unprotected"]["cluster_level"]),
-        (&json!(2), &json!(true))
-    );
-
-    fixture.ok("PUT /v1/secrets/till/db", "second");
-    assert_eq!(fixture.wait_field("/upgrade/state", "complete")["rollback"]["secrets"], json!(["till/db"]));
 }

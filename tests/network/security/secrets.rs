@@ -278,32 +278,3 @@ fn secret_survives_an_offline_boot_and_restore_lists_secrets_without_a_key() {
     wait_task(&cli, "new", "worker-1", |task| task["state"] == "running");
     assert!(!stderr(&cli.run(&["webhook", "test", "ops"])).contains("secret key load"));
 }
-
-#[test]
-fn leader_encrypts_a_webhook_stored_at_feature_level_5() {
-    let mut cluster = Cluster::prepare(0, Reachability::All);
-    let cli = cluster.cli(0);
-    let file = cluster.dir.path().join("saved.snap");
-    let config = cluster.dir.path().join("control-1.toml");
-    let mut old = Process::new("control-1", config).with_env("LONGSHORE_CONTROL__FEATURE_LEVEL", "5");
-    old.start(&["--bootstrap=force"]);
-    let receiver = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}/hidden-path", receiver.local_addr().unwrap());
-    wait_for("a webhook", || cli.try_json(&["webhook", "add", "ops", &url, "--kind", "kv"]));
-    assert!(stderr(&try_put(&cli, &["shop/db"], "value")).contains("feature level 6"));
-    let is_plain = || {
-        cli.text(&["snapshot", "save", file.to_str().unwrap()]);
-        !files_with(&file, b"hidden-path").is_empty()
-    };
-    assert!(is_plain());
-    old.kill();
-    cluster.controls[0].start(&[]);
-    wait_for("the node's start", || cli.try_json(&["webhook", "list"]));
-    wait_for("the webhook's encryption", || if is_plain() { Err("it is plain".to_owned()) } else { Ok(()) });
-    let testing = cli.spawn(&["webhook", "test", "ops"]);
-    receiver.set_nonblocking(true).unwrap();
-    let (stream, _) = wait_for("the webhook request", || receiver.accept().map_err(|error| error.to_string()));
-    let line = std::io::BufRead::lines(std::io::BufReader::new(stream)).next().unwrap().unwrap();
-    assert_eq!(line, "POST /hidden-path HTTP/1.1");
-    testing.wait_with_output().unwrap();
-}

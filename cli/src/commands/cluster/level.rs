@@ -1,7 +1,7 @@
 //! `longshore cluster level`. Uses only routes of release 0.1.0, so the level can be pinned before any upgrade.
 
 use crate::args::cluster::Level;
-use crate::common::Remote;
+use crate::common::{Remote, floor};
 use crate::output::{self, cell};
 use longshore_api::cluster::{self, ClusterStatus};
 use longshore_api::{Code, Consistency, Error, ReadQuery, kv};
@@ -31,6 +31,7 @@ struct LevelReport<'a> {
 /// Runs `longshore cluster level`: pins or unpins the level if requested, then prints the feature level.
 pub(super) async fn level(remote: &Remote, args: &Level) -> anyhow::Result<()> {
     if args.hold {
+        floor::checked_level(&remote.api).await?;
         remote.api.call(kv::PUT, [PIN_KEY]).bytes(PIN_VALUE).await?;
     } else if args.release {
         key_exists(remote.api.call(kv::DELETE, [PIN_KEY]).await)?;

@@ -21,6 +21,7 @@ use crate::common::fleet::TransferProgress;
 use crate::common::fleet::abbreviate_names;
 use crate::common::fleet::node_label;
 use crate::common::fleet::prefix_lines;
+use crate::common::floor;
 use crate::error::{CliError, Exit};
 use crate::output::{self, Format, Progress};
 use binaries::Binary;
@@ -75,6 +76,7 @@ struct Rollout<'a> {
 /// Runs `longshore node upgrade`: sends the new binary to the selected nodes, and restarts them with it.
 pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<()> {
     let (files, names) = args.files_and_nodes().map_err(CliError::usage)?;
+    floor::checked_level(&remote.api).await?;
     let mut targets = resolve_targets(remote, &names, args.selector.as_deref()).await?;
     let binaries = Binary::open_all(&files)?;
     let mut rollout = Rollout {

@@ -147,6 +147,12 @@ pub(crate) async fn authorize_and_run<F: Future<Output = Response>>(
 ) -> Response {
     let started_at = Instant::now();
     let method = request.method().clone();
+    // Boxed to keep the future of other requests small.
+    if context.group.is_below_floor()
+        && let Err(failure) = Box::pin(context.group.wait_for_floor()).await
+    {
+        return Problem::from(failure).into_response();
+    }
     let mut authorization = authorize(context, auth_mode, rule, &request);
     let is_unauthenticated = |rejection: &Rejection| rejection.failure.code == Code::Unauthenticated;
     if authorization.as_ref().is_err_and(is_unauthenticated) && bearer_token(request.headers()).is_some() {

@@ -9,6 +9,7 @@ use longshore_state::Headline;
 use longshore_state::{Node, State, Task};
 use longshore_wire::NodeId;
 use longshore_wire::info::{DiskFault, DiskLevel};
+use longshore_wire::level::release_numbers;
 use longshore_wire::task::{DesiredNodeState, NodeState};
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 const LAUNCH_GRACE_MS: u64 = 15_000;
 
 pub(super) fn check(inputs: &Inputs, gaps: &PlannedGaps, findings: &mut Vec<Finding>) {
-    let oldest_control = inputs.state.nodes().controls().map(release_numbers).min().flatten();
+    let oldest_control = inputs.state.nodes().controls().map(|node| release_numbers(&node.release)).min().flatten();
     let is_upgrading = inputs.reports().any(|(_, report)| !report.upgrading.is_empty());
     for node in inputs.state.nodes().workers() {
         if !is_upgrading {
@@ -93,13 +94,8 @@ fn check_rejected(inputs: &Inputs, findings: &mut Vec<Finding>) {
 fn check_release(node: &Node, oldest_control: Option<[u32; 3]>) -> Option<Finding> {
     let texts = ["runs an older release than the control nodes", "run an older release than the control nodes"];
     let advice = "Upgrade it with `longshore node upgrade FILE`";
-    let is_older = release_numbers(node)? < oldest_control?;
+    let is_older = release_numbers(&node.release)? < oldest_control?;
     is_older.then(|| warning(Kind::WorkerOutdated, node.id, texts, advice).detail(format!("It has {}", node.version())))
-}
-
-fn release_numbers(node: &Node) -> Option<[u32; 3]> {
-    let mut numbers = node.version().split(['.', '-']).map(|part| part.parse().ok());
-    Some([numbers.next()??, numbers.next()??, numbers.next()??])
 }
 
 fn check_ignored_settings(inputs: &Inputs, node: &Node) -> impl Iterator<Item = Finding> + use<> {

@@ -10,8 +10,8 @@
 
 use crate::command::Command;
 use crate::machine::State;
-use crate::nodes::record::Node;
-use longshore_wire::level::{FLEET, PIN_KEY, WORKER_LEVELS};
+use crate::nodes::record::{ControlNode, Node};
+use longshore_wire::level::{FLEET, FLOOR, PIN_KEY, WORKER_LEVELS};
 use longshore_wire::{Code, Failure, NodeId, RequestId, Role, legacy};
 
 impl State {
@@ -55,6 +55,30 @@ impl State {
     /// this, because release 0.1.0 ignores that setting.
     pub fn is_level_pinned(&self) -> bool {
         self.kv_get(PIN_KEY).is_some()
+    }
+
+    /// The commands that raise a cluster to the floor, if it is below. Neither a pin nor a control node that is down
+    /// may prevent that, so they register each control node as supporting it. Every release can apply them.
+    pub fn floor_commands(&self) -> Vec<Command> {
+        if self.level() >= FLOOR {
+            return Vec::new();
+        }
+        let mut commands = Vec::new();
+        for node in self.nodes().controls().filter(|node| node.level < FLOOR) {
+            commands.push(Command::RegisterControl(ControlNode {
+                node: node.id,
+                name: node.name.clone(),
+                boot: node.boot(Role::Control).unwrap_or_default(),
+                addresses: node.addresses.to_vec(),
+                release: node.release.clone(),
+                level: FLOOR,
+            }));
+            if !node.alive {
+                commands.push(Command::SetAlive { node: node.id, alive: false });
+            }
+        }
+        commands.push(Command::SetLevel { level: FLOOR });
+        commands
     }
 
     /// The feature level that a control node registers if its binary supports `supported`. While an operator has pinned

@@ -8,6 +8,7 @@ mod data;
 mod delivery;
 mod failed_jobs;
 mod fixture;
+mod floor;
 mod gate;
 mod groups;
 mod identity;
