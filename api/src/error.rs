@@ -1,6 +1,6 @@
 //! Errors: the server's problem document, and the client's error.
 
-use crate::{ConnectError, Danger, Refusal, legacy};
+use crate::{ConnectError, Danger, Refusal};
 use http::HeaderMap;
 use jiff::fmt::friendly::SpanPrinter;
 use serde::{Deserialize, Serialize};
@@ -275,10 +275,7 @@ impl Error {
 
 impl From<Problem> for Error {
     fn from(problem: Problem) -> Self {
-        let reason = match problem.reason {
-            None if legacy::is_key_not_found(&problem) => Some(ProblemReason::KeyNotFound),
-            reason => reason,
-        };
+        let reason = problem.reason;
         let refusal = (!problem.dangers.is_empty()).then_some(Refusal { dangers: problem.dangers });
         Self {
             code: problem.code,

@@ -28,7 +28,6 @@ pub mod instances;
 pub mod kv;
 pub mod leases;
 #[doc(hidden)]
-pub mod legacy;
 pub mod local;
 pub mod login;
 pub mod logs;

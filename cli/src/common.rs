@@ -8,7 +8,7 @@ pub(crate) mod failures;
 pub(crate) mod fleet;
 pub(crate) mod floor;
 pub(crate) mod follow;
-pub(crate) mod instance;
+pub mod instance;
 pub(crate) mod nodes;
 pub(crate) mod options;
 pub(crate) mod plan;

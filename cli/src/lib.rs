@@ -11,7 +11,6 @@ pub mod commands;
 pub mod common;
 pub mod descriptors;
 pub mod error;
-pub mod legacy;
 mod logging;
 pub mod output;
 pub mod running;
@@ -134,12 +133,6 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
             if !text.contains(&cause) {
                 text = format!("{text}: {cause}");
             }
-        }
-        if error.downcast_ref().is_some_and(legacy::is_unknown_field) {
-            text += "; the control node may run an older release, which lacks this option";
-        }
-        if error.downcast_ref().is_some_and(legacy::is_unknown_route) {
-            text += "; the control node may run an older release, which lacks this command";
         }
         output::message(&format!("longshore: {text}"));
     }

@@ -6,7 +6,7 @@ import json
 import unittest
 from urllib.parse import urlsplit
 
-from harness import RELEASES, Cluster, receive
+from harness import RELEASES, Cluster, receive, wait_for
 from test_fixtures import NEW, VOLATILE_FIELDS, assert_same, restore, unpack
 
 

@@ -131,9 +131,9 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
         "control/src",
         "lib node api sessions leader queue problems diagnostics rejections services workers resources webhooks secret_keys consensus peers lifecycle options login clock metrics collector",
     ),
-    ("troy/src", "main commands engine connectors hub pipeline operators format troy socket event log legacy prelude"),
+    ("troy/src", "main commands engine connectors hub pipeline operators format troy socket event log prelude"),
     ("src", "main lib local run"),
-    ("cli/src", "main lib commands common client running descriptors args logging output legacy error"),
+    ("cli/src", "main lib commands common client running descriptors args logging output error"),
     (
         "cli/src/common",
         "upgrade follow wait warnings plan sites progress delivery options arguments services instance task apps source nodes queue fleet shell streams failover failures floor reconnect remote",

@@ -10,7 +10,7 @@
 //! | `operators` | the graph's nodes: select, windows, scripts, operators |
 //! | `format` | codecs, pre- and postprocessors |
 //! | `troy` | parsing, modules, arguments, errors with source locations |
-//! | `socket`, `event`, `log`, `legacy`, `prelude` | app socket; events and acks; logging; pinned error text; values |
+//! | `socket`, `event`, `log`, `prelude` | app socket; events and acks; logging; values |
 
 #![expect(clippy::result_large_err, reason = "the error type is that of tremor-script")]
 
@@ -20,7 +20,6 @@ mod engine;
 mod event;
 mod format;
 mod hub;
-mod legacy;
 mod log;
 mod operators;
 mod pipeline;

@@ -6,7 +6,6 @@ pub(crate) use longshore_api::Consistency;
 pub(crate) use longshore_api::socket::{DeliveryReport, Losses};
 pub(crate) use topics::{Assignment, Offset, RecordStream, error_code, is_invalid};
 
-use crate::legacy::OUTCOME_UNKNOWN;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use longshore_api::kv::{self, KeyList, KeysQuery};
@@ -58,7 +57,8 @@ impl fmt::Display for SocketError {
             ErrorKind::Connect => "cannot reach the worker: ",
             _ => "the request to the worker failed: ",
         };
-        let suffix = if self.0.outcome() == Outcome::Unknown { OUTCOME_UNKNOWN } else { "" };
+        // Flows match on this text (troy/docs/apps.md).
+        let suffix = if self.0.outcome() == Outcome::Unknown { " (outcome unknown)" } else { "" };
         write!(out, "{prefix}{}{suffix}", self.0.message())
     }
 }

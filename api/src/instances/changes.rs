@@ -107,7 +107,7 @@ responses! {
         pub nodes: Vec<String>,
         /// The protections that the workers lack.
         pub lacks: Vec<Protection>,
-        /// Whether the cause is the cluster's feature level, so that upgrading the workers is not enough.
+        /// Always false.
         pub cluster_level: bool,
     }
 }

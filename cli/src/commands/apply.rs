@@ -26,6 +26,7 @@ use crate::common::Remote;
 use crate::common::delivery;
 use crate::common::failover;
 use crate::common::failures::Failures;
+use crate::common::floor;
 use crate::common::follow::follow;
 use crate::common::follow::follow_catch_up;
 use crate::common::instance::unsettled;
@@ -36,26 +37,21 @@ use crate::common::wait;
 use crate::common::wait::Goal;
 use crate::common::warnings;
 use crate::error::{CliError, Exit};
-use crate::legacy::MinReadyTimer;
 use crate::output;
 use crate::output::warn;
 use futures_util::future::LocalBoxFuture;
+use longshore_api::Client;
 use longshore_api::instances::{self, Instance, InstanceState, Rollout, RolloutState, UnsettledReason};
 use longshore_api::tasks::ChangePhase;
 use longshore_api::topics::{self, Retention};
-use longshore_api::{Client, cluster};
 use longshore_archive::PullRequest;
 use longshore_state::{Batch, UpgradeOptions};
 use longshore_wire::deployment::MIN_READY_TIME_MS;
-use longshore_wire::level::{CATCH_UP_WAVES, GATE, MIN_READY, PROBLEMS, SAFE_CHANGES, SHORT_LEASES, TASK_CONFIG};
 use plan::{FlowStep, Plan, TopicStep};
 use report::Report;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-
-/// How long to wait for a new cluster to raise its feature level.
-const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An instance that `apply` waits for.
 struct Watched {
@@ -65,7 +61,6 @@ struct Watched {
     rollout: Option<(Rollout, u64)>,
     /// Whether the instance has just been started, so that its tasks are awaited even beside a suspended rollout.
     is_start: bool,
-    legacy_timer: Option<MinReadyTimer>,
 }
 
 /// Runs `longshore apply`: loads the apply file, and makes the cluster match it.
@@ -111,9 +106,9 @@ pub fn apply<'a>(
                 "--prune needs a `name` at the top of the file, to identify the instances that the file manages";
             return Err(file.error_at(0, message).into());
         }
-        let level = check_feature_level(client, required_level(file, args).max(apps.adoption_level())).await?;
+        floor::checked_level(client).await?;
         apps.find_versions(client).await?;
-        let mut plan = Plan::build(client, file, &apps, args, level).await?;
+        let mut plan = Plan::build(client, file, &apps, args).await?;
         plan.report.topic_dangers = preview::topic_dangers(client, &plan.topics).await;
         remote.print(&plan.report, Report::print)?;
         for warning in &plan.warnings {
@@ -143,19 +138,13 @@ pub fn apply<'a>(
         let mut stopped = Vec::new();
         for name in &plan.prune {
             let response = delivery::stop_with_warnings(client, name).await?;
-            stopped.push(Watched { instance: response.instance, rollout: None, is_start: false, legacy_timer: None });
+            stopped.push(Watched { instance: response.instance, rollout: None, is_start: false });
         }
         wait_for_instances(remote, &apps, stopped, &args.waves).await?;
         let mut watched = Vec::new();
         for step in plan.flows {
             let is_start = matches!(step, FlowStep::Start { .. });
-            let legacy_timer =
-                args.waves.storable.min_ready.filter(|_| is_start && level < PROBLEMS).map(MinReadyTimer::new);
-            watched.push(Watched {
-                is_start,
-                legacy_timer,
-                ..carry_out(client, step, &apps, &versions, &plan.report).await?
-            });
+            watched.push(Watched { is_start, ..carry_out(client, step, &apps, &versions, &plan.report).await? });
         }
         let waited = wait_for_instances(remote, &apps, watched, &args.waves).await;
         traffic::print(client, &apps, &plan.deploy, &versions).await;
@@ -191,7 +180,7 @@ async fn carry_out(
         None => progress::active_rollout(&instance),
     };
     let rollout = rollout.map(|rollout| (rollout.clone(), since.unwrap_or(rollout.id)));
-    Ok(Watched { instance, rollout, is_start: false, legacy_timer: None })
+    Ok(Watched { instance, rollout, is_start: false })
 }
 
 /// Fails if `--no-retry` has left an instance alone, because the cluster then does not match the file.
@@ -206,47 +195,6 @@ fn check_all_applied(report: &Report) -> anyhow::Result<()> {
     Err(CliError::new(Exit::Failed, message).into())
 }
 
-/// Returns the lowest feature level that supports the file's keys and the command's options.
-fn required_level(file: &ApplyFile, Apply { waves, no_retry, .. }: &Apply) -> u32 {
-    let has_rollout_keys = file.flows.values().any(|flow| flow.rollout.is_some() || flow.window.is_some());
-    let stores_min_ready =
-        file.flows.values().any(|flow| flow.rollout.as_ref().is_some_and(|it| it.min_ready_ms.is_some()));
-    let stores_freeze = file.flows.values().any(|flow| flow.rollout.as_ref().is_some_and(|it| it.freeze.is_some()));
-    if *no_retry {
-        GATE
-    } else if stores_freeze || waves.storable.freeze.is_some() || waves.no_freeze {
-        CATCH_UP_WAVES
-    } else if stores_min_ready || waves.storable.min_ready.is_some() {
-        MIN_READY
-    } else if has_rollout_keys || waves.storable.canary.is_some() {
-        SAFE_CHANGES
-    } else if file.flows.values().any(|flow| flow.lease.is_some()) {
-        SHORT_LEASES
-    } else {
-        TASK_CONFIG
-    }
-}
-
-/// Returns the cluster's feature level. It is checked up front, so that no request is rejected for it after changes have
-/// been made.
-async fn check_feature_level(client: &Client, required: u32) -> anyhow::Result<u32> {
-    let start = Instant::now();
-    loop {
-        let status = client.call(cluster::STATUS, []).await?;
-        if status.feature_level >= required {
-            return Ok(status.feature_level);
-        }
-        if status.level_held || start.elapsed() > FEATURE_LEVEL_TIMEOUT {
-            let level = status.feature_level;
-            let reason = format!(
-                "this file needs feature level {required}, but the cluster is at level {level}; see `longshore cluster level`"
-            );
-            return Err(CliError::new(Exit::Failed, reason).into());
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
 /// Waits for every instance, even after one has failed, and warns about the tasks that are left behind.
 async fn wait_for_instances(
     remote: &Remote,
@@ -257,7 +205,7 @@ async fn wait_for_instances(
     let client = &remote.api;
     let mut since_change = Instant::now();
     let mut failures = Failures::default();
-    for Watched { mut instance, rollout, is_start, legacy_timer } in watched {
+    for Watched { mut instance, rollout, is_start } in watched {
         let (mut result, is_changed) = (Ok(()), is_start || rollout.is_some());
         if !waves.detach {
             // The canaries of a held rollout have yet to start again, and are awaited with the other tasks.
@@ -276,7 +224,7 @@ async fn wait_for_instances(
                 && progress::spec_rollout(&instance).is_some_and(|rollout| rollout.state.is_in_progress());
             if result.is_ok() && (is_start || !is_suspended) {
                 let timeout = time_for_verdicts(remote, apps, &instance, waves);
-                result = wait_for_tasks(client, &mut instance, since_change, timeout, legacy_timer).await;
+                result = wait_for_tasks(client, &mut instance, since_change, timeout).await;
             } else if result.is_ok() {
                 result = check_prepared(&instance);
             }
@@ -326,17 +274,16 @@ async fn wait_for_tasks(
     instance: &mut Instance,
     since: Instant,
     timeout: Duration,
-    legacy_timer: Option<MinReadyTimer>,
 ) -> anyhow::Result<()> {
     let start = Instant::now();
     follow_catch_up(client, instance, timeout).await?;
     let deadline = since + start.elapsed() + timeout;
-    *instance = wait::until(Goal::HealthyWhereConnected, client, instance.clone(), (deadline, legacy_timer)).await?;
+    *instance = wait::until(Goal::HealthyWhereConnected, client, instance.clone(), deadline).await?;
     // A new task may only now have found a project to adopt.
     if unsettled(instance, UnsettledReason::Adoption).is_some() {
         follow_catch_up(client, instance, timeout).await?;
         let deadline = Instant::now() + timeout;
-        *instance = wait::until(Goal::HealthyWhereConnected, client, instance.clone(), (deadline, None)).await?;
+        *instance = wait::until(Goal::HealthyWhereConnected, client, instance.clone(), deadline).await?;
     }
     warn_if_incomplete(instance);
     warnings::print_task_notes(instance);

@@ -30,8 +30,7 @@ pub(crate) async fn cluster(remote: &Remote, args: &Cluster) -> anyhow::Result<(
         Cluster::Leave => return leave(remote).await,
         Cluster::Status | Cluster::Members => (),
     }
-    let mut status = remote.api.call(cluster::STATUS, []).await?;
-    status.level_held = level::is_pinned(remote, &status).await;
+    let status = remote.api.call(cluster::STATUS, []).await?;
     match args {
         Cluster::Status => remote.print(&status, |status| {
             print_summary(status)?;

@@ -3,17 +3,11 @@
 use crate::common::Remote;
 use crate::error::{CliError, Exit};
 use crate::output;
-use longshore_api::Code;
 use longshore_api::dashboard::{CREATE_LINK, NewLink};
 
 /// Runs `longshore dashboard`: creates a single-use sign-in link and prints it.
 pub(crate) async fn dashboard(remote: &Remote, request: &NewLink) -> anyhow::Result<()> {
-    let mut link = match remote.api.call(CREATE_LINK, []).body(request).await {
-        Err(error) if error.code() == Code::NotFound => {
-            return Err(CliError::new(Exit::Failed, "this control node has no dashboard; upgrade it to 0.3").into());
-        }
-        link => link?,
-    };
+    let mut link = remote.api.call(CREATE_LINK, []).body(request).await?;
     // Use the client's address: the node cannot know about a proxy or tunnel in front of it.
     let address = remote.api.address();
     if address.starts_with("http") {

@@ -6,7 +6,6 @@ use crate::common::reconnect::Reconnect;
 use crate::common::reconnect::STREAM_IDLE_TIMEOUT;
 use crate::error::{CliError, Exit};
 use crate::output::{self, Format};
-use longshore_api::Code;
 use longshore_api::events::{HISTORY, HistoryEvent, HistoryQuery};
 
 /// Runs `longshore events`: prints the cluster's event log, and with `--follow` streams new events.
@@ -22,11 +21,6 @@ pub(crate) async fn run(remote: &Remote, args: &Events) -> anyhow::Result<()> {
     };
     let mut reconnect = Reconnect::default();
     while let Err(error) = stream_events(remote, args, &mut query, &mut reconnect).await {
-        if error.downcast_ref::<longshore_api::Error>().is_some_and(|error| error.code() == Code::NotFound) {
-            return Err(
-                CliError::new(Exit::Failed, "this control node has no event history; upgrade it to 0.2.0").into()
-            );
-        }
         reconnect.wait_or_fail(remote, error).await?;
     }
     if query.after == args.after && remote.format != Format::Json {

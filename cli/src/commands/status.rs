@@ -4,7 +4,6 @@ use crate::args::status::{Status as Args, StatusCommand};
 use crate::common::Remote;
 use crate::error::{CliError, Exit};
 use crate::output::{self, sanitize};
-use longshore_api::Code;
 use longshore_api::status::{self, Acknowledge, ProblemKind, Severity, Status, StatusQuery};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,13 +14,7 @@ pub(crate) async fn status(remote: &Remote, args: Args) -> anyhow::Result<()> {
         return acknowledge(remote, Acknowledge { kind, name }).await;
     }
     let query = StatusQuery { selector: args.selector, by: None, limit: args.limit };
-    let status = match remote.api.call(status::SHOW, []).query(&query).await {
-        Err(error) if error.code() == Code::NotFound => {
-            let message = "this control node is older than 0.5.0; upgrade it, or use `longshore cluster status`";
-            return Err(CliError::new(Exit::Failed, message).into());
-        }
-        result => result?,
-    };
+    let status = remote.api.call(status::SHOW, []).query(&query).await?;
     if let Some(selector) = &query.selector
         && status.quorum
         && status.workers.is_empty()

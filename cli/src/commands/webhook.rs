@@ -5,9 +5,7 @@ use crate::common::Remote;
 use crate::error::{CliError, Exit};
 use crate::output::{self, Table, cell, sanitize};
 use anyhow::Context as _;
-use longshore_api::cluster;
 use longshore_api::webhooks::{self, NewWebhook, Webhook};
-use longshore_wire::level::PROBLEMS;
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
 /// The maximum number of bytes read from standard input. It exceeds the size of the longest URL in UTF-16.
@@ -19,13 +17,6 @@ pub(crate) async fn webhook(remote: &Remote, args: Args) -> anyhow::Result<()> {
         Args::Add { name, url, kinds } => {
             let url = if url == "-" { read_url().context("cannot read the URL from standard input")? } else { url };
             let request = NewWebhook { name, url: longshore_input::trim(&url).to_owned(), kinds };
-            if request.kinds.iter().any(|kind| kind.split('.').next() == Some("problem"))
-                && remote.api.call(cluster::STATUS, []).await?.feature_level < PROBLEMS
-            {
-                output::warn(Some(&format!(
-                    "the cluster announces no problems below feature level {PROBLEMS}; see `longshore cluster level`"
-                )));
-            }
             remote.print(&remote.api.call(webhooks::ADD, []).body(&request).await?, |added| {
                 let name = &added.name;
                 output::message(&format!(

@@ -7,19 +7,18 @@ mod origin;
 pub(crate) use archive::AppArchive;
 
 use crate::error::CliError;
-use crate::legacy;
 use crate::output::warn;
 use crate::output::{self, Progress, format_size};
 use anyhow::Context as _;
 use longshore_api::apps::{self, AppDetails, PlannedArchive};
-use longshore_api::{Client, Code, Error, ErrorKind, cluster, nodes, uploads};
+use longshore_api::{Client, Code, Error, ErrorKind, nodes, uploads};
 use longshore_archive::image::architecture_of;
 use longshore_archive::parts::StoredImage;
 use longshore_archive::template::outdated_archive_warnings;
 use longshore_archive::{
     ArchiveError, BaseImages, Cluster, Destination, Limits, PackOptions, PackPhase, PackProgress, PackReport,
 };
-use longshore_wire::app::{COMPOSE_RUNTIME, LARGE_FORMAT, LINKS_FORMAT, MAX_SMALL_ARCHIVE_BYTES, Manifest};
+use longshore_wire::app::{COMPOSE_RUNTIME, Manifest};
 use longshore_wire::level::IMAGES;
 use longshore_wire::version::VersionDetails;
 use std::fs::File;
@@ -74,12 +73,11 @@ pub(crate) fn reported_arch(node: &nodes::Node) -> Option<&str> {
 }
 
 async fn find_destination(client: &Client) -> Result<Destination, Error> {
-    let level = client.call(cluster::STATUS, []).await?.feature_level;
     let nodes = client.call(nodes::LIST, []).await?;
     let workers = || nodes.iter().filter(|node| node.runtimes.iter().any(|runtime| runtime == COMPOSE_RUNTIME));
     Ok(Destination {
         architectures: workers().filter_map(|node| architecture_of(reported_arch(node)?)).map(str::to_owned).collect(),
-        accepts_huge: level >= IMAGES && workers().all(|node| node.feature_level >= Some(IMAGES)),
+        accepts_huge: workers().all(|node| node.feature_level >= Some(IMAGES)),
     })
 }
 
@@ -127,38 +125,16 @@ pub(crate) fn describe_archive(
 
 /// Says why the cluster has not checked a change, if the error of its dry run is no verdict on that change.
 pub(crate) fn describe_unchecked(instance: &str, error: &Error) -> Option<String> {
-    let reason = if legacy::is_unknown_field(error) {
-        "this control node is too old to plan a version that is not deployed; run `longshore app deploy` first"
-    } else if error.code() == Code::Forbidden {
-        "this token may not plan a change"
-    } else {
-        return None;
-    };
-    Some(format!("{instance}: its restarts, placement, canary and reservation are not checked, because {reason}"))
+    let text =
+        "its restarts, placement, canary and reservation are not checked, because this token may not plan a change";
+    (error.code() == Code::Forbidden).then(|| format!("{instance}: {text}"))
 }
 
 /// Fails for an archive that the cluster would refuse only after most of its upload.
-async fn check_size(client: &Client, bytes: u64) -> anyhow::Result<()> {
+fn check_size(bytes: u64) -> anyhow::Result<()> {
     let (size, limit) = (format_size(bytes), Limits::default().max_bytes);
     anyhow::ensure!(bytes <= limit, "its archive has {size}, but the limit is {}", format_size(limit));
-    if bytes > MAX_SMALL_ARCHIVE_BYTES && client.call(cluster::STATUS, []).await?.feature_level < IMAGES {
-        anyhow::bail!("its archive has {size}, and more than 1 GiB needs feature level {IMAGES}; upgrade the cluster");
-    }
     Ok(())
-}
-
-/// Says which property of an archive older releases do not support, if any.
-fn explain_format(archive: &File) {
-    let Ok(manifest) = longshore_archive::peek(archive, &Limits::default()) else { return };
-    if manifest.format == LINKS_FORMAT {
-        output::message("the app has symbolic links or long paths, which release 0.1.0 cannot unpack");
-    } else if manifest.format == LARGE_FORMAT {
-        output::message(&format!(
-            "the app has {} files, too many for releases before 0.5; it needs feature level {} on the control nodes and on its workers",
-            manifest.files.len(),
-            manifest.level()
-        ));
-    }
 }
 
 /// Fetches the details of an app without the list of its files, which may be long.

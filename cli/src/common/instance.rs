@@ -1,18 +1,17 @@
 //! Describes an instance, and says what it waits for.
 
-use crate::legacy;
 use crate::output::{self, cell};
-use longshore_api::instances::{Convergence, Instance, Unsettled, UnsettledReason};
-use std::borrow::Cow;
+use longshore_api::instances::{Instance, PendingReason, Unsettled, UnsettledReason};
 
-/// Says how an instance differs from its desired state.
-pub(crate) fn convergence(instance: &Instance) -> Cow<'_, Convergence> {
-    instance.convergence.as_ref().map_or_else(|| Cow::Owned(legacy::convergence(instance)), Cow::Borrowed)
+/// Whether the instance has pending work for which no worker is eligible.
+pub fn has_no_eligible_worker(instance: &Instance) -> bool {
+    use PendingReason::{InsufficientResources, MissingLabel, NoWorker, NotConnected};
+    matches!(instance.reason_code, Some(NoWorker | InsufficientResources | MissingLabel | NotConnected))
 }
 
 /// Returns the details of a reason for which the instance has not settled, if it has that reason.
 pub(crate) fn unsettled(instance: &Instance, reason: UnsettledReason) -> Option<Unsettled> {
-    convergence(instance).reasons.iter().find(|it| it.reason == reason).cloned()
+    instance.convergence.as_ref()?.reasons.iter().find(|it| it.reason == reason).cloned()
 }
 
 /// Describes how many tasks or partitions are unassigned, and why.

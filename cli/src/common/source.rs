@@ -1,9 +1,10 @@
 //! Finds out where a version comes from, and sends that with its archive.
 
+use crate::common::floor;
 use crate::output::warn;
+use longshore_api::Client;
 use longshore_api::apps::{DeployQuery, VersionSource};
-use longshore_api::{Client, cluster};
-use longshore_wire::level::{ADOPTION, SAFE_DEFAULTS};
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::version::{MAX_MOUNTS_BYTES, VersionDetails, describe_source};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -24,17 +25,13 @@ pub(crate) fn git(dir: &Path, args: &[&str]) -> Option<String> {
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Builds the query of a deployment. It is empty for a cluster that cannot store the details.
+/// Builds the query of a deployment.
 pub(crate) async fn to_query(client: &Client, details: VersionDetails) -> anyhow::Result<DeployQuery> {
     if details == VersionDetails::default() {
         return Ok(DeployQuery::default());
     }
     let VersionDetails { commit, dirty, note, mounts, origins, images: _, sites: _, file_labels: _, pins: _ } = details;
-    let level = client.call(cluster::STATUS, []).await?.feature_level;
-    if level < ADOPTION {
-        warn(note.map(|_| format!("the note is not stored, because that needs feature level {ADOPTION}")).as_deref());
-        return Ok(DeployQuery::default());
-    }
+    let level = floor::checked_level(client).await?;
     let mounts = Some(serde_json::to_string(&mounts)?).filter(|json| json.len() <= MAX_MOUNTS_BYTES);
     let origins = (level >= SAFE_DEFAULTS && !origins.is_empty()).then(|| Vec::from_iter(origins).join(","));
     Ok(DeployQuery { commit, dirty, note, mounts, origins })

@@ -1,14 +1,14 @@
 //! Polls an instance until it has settled. The server says whether it has, and a command only chooses what it waits for.
 
-use crate::common::instance::{convergence, describe_pending, unsettled};
+use crate::common::instance::{describe_pending, has_no_eligible_worker, unsettled};
 use crate::common::progress;
 use crate::common::task::{self, describe_task, is_offline};
 use crate::error::{CliError, Exit};
-use crate::legacy::{MinReadyTimer, has_no_eligible_worker};
 use crate::output::{self, Progress, display_text};
-use longshore_api::instances::{self, Instance, InstanceState, Unsettled, UnsettledReason as Reason};
+use longshore_api::instances::{self, Convergence, Instance, InstanceState, Unsettled, UnsettledReason as Reason};
 use longshore_api::tasks::{ChangePhase, Task, TaskState};
 use longshore_api::{Client, Error};
+use longshore_wire::level::FLOOR_RELEASE;
 use std::time::{Duration, Instant};
 
 /// The base polling interval.
@@ -85,7 +85,7 @@ async fn refresh(client: &Client, instance: &Instance) -> anyhow::Result<Instanc
 
 /// Waits until every task has reached the desired state or exited. Fails if a task has failed.
 pub(crate) async fn until_settled(client: &Client, instance: Instance) -> anyhow::Result<Instance> {
-    until(Goal::Ready, client, instance, (Instant::now() + client.timeout(), None)).await
+    until(Goal::Ready, client, instance, Instant::now() + client.timeout()).await
 }
 
 /// Waits until the connected workers have compared their hand-run projects, so that one refusal hides no other. Gives up
@@ -110,7 +110,7 @@ pub(crate) async fn until(
     goal: Goal,
     client: &Client,
     mut instance: Instance,
-    (mut deadline, mut legacy_timer): (Instant, Option<MinReadyTimer>),
+    mut deadline: Instant,
 ) -> anyhow::Result<Instance> {
     let name = display_text(&instance.instance);
     let desired = instance.wanted;
@@ -120,13 +120,12 @@ pub(crate) async fn until(
     let started = Instant::now();
     let mut status = Progress::new(name.clone(), 0);
     let mut pending_notes = PendingNotes { started, printed: None };
-    let mut find_blocker = |instance: &Instance, is_fresh: bool| {
-        let mut reasons = convergence(instance).into_owned().reasons;
-        reasons.retain(|it| goal.waits_for(it.reason) || (!is_fresh && Goal::Ready.waits_for(it.reason)));
-        legacy_timer.iter_mut().for_each(|timer| timer.adjust(instance, &mut reasons));
-        reasons.into_iter().min_by_key(|it| matches!(it.reason, Reason::MinReady | Reason::Recovering))
+    let find_blocker = |instance: &Instance, is_fresh: bool| {
+        let is_awaited = |it: &&Unsettled| goal.waits_for(it.reason) || (!is_fresh && Goal::Ready.waits_for(it.reason));
+        let reasons = convergence(instance)?.reasons.iter().filter(is_awaited);
+        anyhow::Ok(reasons.min_by_key(|it| matches!(it.reason, Reason::MinReady | Reason::Recovering)).cloned())
     };
-    while let Some(blocker) = find_blocker(&instance, is_fresh) {
+    while let Some(blocker) = find_blocker(&instance, is_fresh)? {
         // Only a download that has reported bytes is shown, since most finish at once.
         let has_download =
             instance.tasks.iter().any(|task| task::download(task).is_some_and(|download| download.bytes > 0));
@@ -168,6 +167,13 @@ pub(crate) async fn until(
         }
     }
     check_failed(&instance).map(|()| instance)
+}
+
+/// Says how an instance differs from its desired state.
+fn convergence(instance: &Instance) -> Result<&Convergence, CliError> {
+    let advice =
+        || format!("cannot tell whether the tasks run, because the control node is older than {FLOOR_RELEASE}");
+    instance.convergence.as_ref().ok_or_else(|| CliError::new(Exit::Failed, advice()))
 }
 
 /// The time to allow for unpacking, which reports no progress: a second for each MiB of the largest download.
@@ -215,7 +221,7 @@ fn describe(instance: &Instance, unsettled: &Unsettled) -> String {
 
 /// Fails if no task of the instance works, and one on a connected worker has a problem.
 pub(crate) fn check_any_task_works(instance: &Instance) -> Result<(), CliError> {
-    let convergence = convergence(instance);
+    let convergence = convergence(instance)?;
     let is_broken = |it: &&Unsettled| matches!(it.reason, Reason::Failed | Reason::Problem | Reason::Recovering);
     let broken = convergence.reasons.iter().find(is_broken).and_then(|it| example(instance, it));
     let Some(task) = broken.filter(|_| convergence.working == 0) else { return Ok(()) };

@@ -4,7 +4,6 @@
 use crate::common::apps::details_without_files;
 use crate::common::progress;
 use crate::common::task;
-use crate::legacy;
 use crate::output::display_text;
 use crate::output::warn;
 use crate::output::{self, format_count, format_names};
@@ -186,13 +185,8 @@ pub(crate) fn describe_unprotected(instance: &Instance) -> Option<String> {
         Protection::Other => "another protection",
     };
     let lacks: Vec<&str> = unprotected.lacks.iter().map(describe).collect();
-    let (cause, advice) = if unprotected.cluster_level {
-        ("the cluster's feature level", "see `longshore cluster level`")
-    } else {
-        ("an older release", "see `longshore node upgrade`")
-    };
     Some(format!(
-        "because of {cause}, {} ({}) {}: {}; {advice}",
+        "because of an older release, {} ({}) {}: {}; see `longshore node upgrade`",
         format_count(unprotected.count, "worker"),
         format_first(&unprotected.nodes, unprotected.count),
         if unprotected.count == 1 { "lacks" } else { "lack" },
@@ -202,7 +196,7 @@ pub(crate) fn describe_unprotected(instance: &Instance) -> Option<String> {
 
 /// Names the tasks that are failing when a rollout starts, for commands that do not wait for its result.
 pub(crate) fn describe_failing_tasks(instance: &Instance) -> Option<String> {
-    let has_failed = |task: &&Task| task.assigned && legacy::verdict(task) == Verdict::Failed;
+    let has_failed = |task: &&Task| task.assigned && task.verdict == Some(Verdict::Failed);
     let failing: Vec<String> = instance.tasks.iter().filter(has_failed).map(name_task).collect();
     (!failing.is_empty()).then(|| format!("already failing before this change: {}", format_names(&failing)))
 }
@@ -214,7 +208,7 @@ pub(crate) fn describe_already_failing(instance: &Instance, rollout: &Rollout) -
         return None;
     }
     let is_failing = |task: &&Task| {
-        task.change_failure.is_some() || matches!(legacy::verdict(task), Verdict::Retrying | Verdict::Failed)
+        task.change_failure.is_some() || matches!(task.verdict, Some(Verdict::Retrying | Verdict::Failed))
     };
     let mut failing: Vec<&Task> = instance.tasks.iter().filter(|task| task.assigned).filter(is_failing).collect();
     if rollout.failures > 0 {

@@ -14,21 +14,14 @@ pub(crate) use queue::{AuditQueue, QueuedRecord};
 
 use super::Group;
 use crate::clock::now_ms;
-use longshore_state::{CLUSTER_ACTOR, Command, DataWrite, Login, MAX_NODES_PER_COMMAND, NewEvent, Outcome, State};
+use longshore_state::{CLUSTER_ACTOR, Command, DataWrite, Login, MAX_NODES_PER_COMMAND, NewEvent, Outcome};
 use longshore_wire::kv::WriteId;
-use longshore_wire::level::TOPICS;
 use longshore_wire::upgrade::UpgradeStep;
 use longshore_wire::{Digest, NodeId};
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
-use tokio::time::timeout;
 use ulid::Ulid;
-
-/// How long an action waits for the feature level that audit records need. A new cluster reaches that level shortly
-/// after bootstrap.
-const FEATURE_LEVEL_WAIT: Duration = Duration::from_secs(2);
 
 tokio::task_local! {
     static ACTOR: Actor;
@@ -71,10 +64,8 @@ impl Group {
     /// Queues an audit record for an action that is not a Raft command.
     pub(crate) fn record(&self, caller: &str, event: NewEvent) {
         mark_audited();
-        if is_history_expected(&self.state()) {
-            let write = WriteId { id: Ulid::generate().into(), since: self.committed_index() };
-            self.audit().queue.push(QueuedRecord { write, who: caller.to_owned(), time_ms: now_ms(), event });
-        }
+        let write = WriteId { id: Ulid::generate().into(), since: self.committed_index() };
+        self.audit().queue.push(QueuedRecord { write, who: caller.to_owned(), time_ms: now_ms(), event });
     }
 
     /// Like [`Group::record`], for the caller of the current task (see [`with_actor`]).
@@ -117,7 +108,7 @@ impl Group {
 
     /// Wraps the commands in [`Command::Audited`] if the current task has a caller. Returns the data writes that were
     /// left unwrapped and must be counted instead.
-    pub(super) async fn attribute_to_caller(&self, commands: &mut [(WriteId, Command)]) -> UnrecordedWrites {
+    pub(super) fn attribute_to_caller(&self, commands: &mut [(WriteId, Command)]) -> UnrecordedWrites {
         let mut unrecorded = Vec::new();
         if ACTOR.try_with(|_| ()).is_err() {
             return unrecorded;
@@ -126,16 +117,12 @@ impl Group {
             let has_budget =
                 |kind| ACTOR.with(|actor| self.audit().budgets.try_take(Login::account(&actor.name), kind));
             match DataWrite::from_command(command) {
-                // Data writes never wait for the feature level, because pinning the level is itself a key write.
-                Some(write) if !has_budget(write.kind) || self.state().level() < TOPICS => {
-                    unrecorded.push((index, write))
-                }
-                _ if Box::pin(self.wait_for_event_history_support()).await => {
+                Some(write) if !has_budget(write.kind) => unrecorded.push((index, write)),
+                _ => {
                     // `EndLeaseWait` is only a placeholder while the command is moved.
                     let inner = Box::new(std::mem::replace(command, Command::EndLeaseWait));
                     *command = Command::Audited { who: ACTOR.with(|actor| actor.name.clone()), command: inner };
                 }
-                _ => continue,
             }
             mark_audited();
         }
@@ -156,16 +143,4 @@ impl Group {
             }
         }
     }
-
-    /// Returns whether the feature level allows an event history. Waits briefly if the level is about to be raised.
-    pub(crate) async fn wait_for_event_history_support(&self) -> bool {
-        let is_settled = |state: &State| state.level() >= TOPICS || !is_history_expected(state);
-        let _ = timeout(FEATURE_LEVEL_WAIT, self.changed().wait_for(|()| is_settled(&self.state()))).await;
-        self.state().level() >= TOPICS
-    }
-}
-
-/// Whether the feature level allows audit records, or nothing prevents it from being raised that far.
-fn is_history_expected(state: &State) -> bool {
-    state.level() >= TOPICS || (!state.is_level_pinned() && state.nodes().controls().all(|node| node.level >= TOPICS))
 }

@@ -176,7 +176,7 @@ impl Group {
             // Boxed to keep the future of every other write small.
             Box::pin(self.wait_for_feature_level(&commands)).await?;
         }
-        let unrecorded = self.attribute_to_caller(&mut commands).await;
+        let unrecorded = self.attribute_to_caller(&mut commands);
         let expected = commands.len();
         let proposals = encode_proposals(commands);
         let _permit = self.acquire_queue_permit(proposals.len()).await?;
@@ -193,7 +193,7 @@ impl Group {
         let check = || self.check_feature_level(commands.iter().map(|(_, command)| command));
         // This node may not have applied the newest feature level yet.
         self.read_index().await?;
-        // A new cluster gets its feature level shortly after bootstrap.
+        // The level rises shortly after the last control node was upgraded.
         let deadline = Instant::now() + FEATURE_LEVEL_WAIT;
         let mut changed = self.changed();
         while check().is_err_and(|failure| failure.code == Code::Unavailable) {

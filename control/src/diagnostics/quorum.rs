@@ -2,7 +2,6 @@
 
 use crate::consensus::Group;
 use longshore_spawn::spawn_blocking;
-use longshore_wire::level::SITE_PROBLEMS;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -51,8 +50,7 @@ impl QuorumWatch {
                 continue;
             }
             self.times().record_quorum();
-            // After a downgrade, which a lower level allows, the file would date a gap that never was.
-            if Instant::now() >= store_at && group.state().level() >= SITE_PROBLEMS {
+            if Instant::now() >= store_at {
                 store_at = Instant::now() + STORE_INTERVAL;
                 let path = self.path.clone();
                 let touch = move || File::create(path)?.set_modified(SystemTime::now());

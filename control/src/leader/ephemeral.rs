@@ -42,8 +42,7 @@ pub(super) async fn run(mut leader: LeaderContext) {
         let workers: Vec<NodeId> = due.map(|((worker, _), _)| *worker).take(MAX_WORKERS_PER_COMMAND).collect();
         let count = workers.len();
         let command = Command::RemoveExpiredWorkers { workers };
-        // The workers stay while an old control node holds back the feature level. `cluster status` names that node.
-        if count == 0 || state.check_command(&command).is_err() {
+        if count == 0 {
             continue;
         }
         drop(state);

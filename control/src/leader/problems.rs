@@ -6,7 +6,6 @@ use longshore_problems::Monitor;
 use longshore_spawn::spawn_blocking;
 use longshore_state::Command;
 use longshore_wire::Failure;
-use longshore_wire::level::PROBLEMS;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -24,7 +23,7 @@ pub(super) async fn run(mut leader: LeaderContext, problems: Problems, announced
     let mut next_scan_at = start;
     loop {
         let tenure = leader.next_pass().await;
-        if Instant::now() < next_scan_at || leader.group.state().level() < PROBLEMS {
+        if Instant::now() < next_scan_at {
             continue;
         }
         if term.replace(tenure.term) != Some(tenure.term) {

@@ -21,7 +21,6 @@ use crate::webhooks::{Batch, Message, post};
 use longshore_spawn::TaskTracker;
 use longshore_state::{CLUSTER_ACTOR, Category, Command, Event, NewEvent, Webhook, WebhookCommand};
 use longshore_transport::DialOptions;
-use longshore_wire::level::SAFE_CHANGES;
 use pace::Pacer;
 use response::{AMBIGUOUS_FAILURE_BACKOFF, Verdict};
 use std::collections::{BTreeSet, HashMap};
@@ -256,10 +255,6 @@ impl WebhookSender {
 
     /// Stops sending after status 410. The pending events stay.
     async fn stop(&mut self) {
-        if self.group.state().level() < SAFE_CHANGES {
-            // The stop cannot be stored, so no operator could end it.
-            return self.back_off(MAX_RETRY_AFTER).await;
-        }
         self.webhook.progress.stopped_ms = Some(now_ms());
         while self.stored_stop().is_none() {
             self.commit_progress().await;

@@ -7,7 +7,7 @@ use longshore_spawn::spawn_blocking;
 use longshore_state::{AUDIT_DROPPED_KIND, CLUSTER_ACTOR, Category, Command, NewEvent};
 use longshore_storage::durable;
 use longshore_wire::kv::WriteId;
-use longshore_wire::level::TOPICS;
+use longshore_wire::level::FLOOR;
 use longshore_wire::{Code, NodeId, decode, encode};
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
@@ -114,16 +114,14 @@ async fn commit_loop(group: &Group) {
 async fn commit_one(group: &Group, QueuedRecord { write, who, time_ms, event }: &QueuedRecord) {
     let mut write = *write;
     loop {
-        if group.wait_for_event_history_support().await {
-            let command = Command::RecordEvent { who: who.clone(), time_ms: *time_ms, event: event.clone() };
-            match group.propose_with_id(Some(write), command).await {
-                Ok(_) => return,
-                // An earlier attempt may have succeeded. A duplicate is better than a missing record.
-                Err(failure) if failure.code == Code::Forgotten => {
-                    write = WriteId { since: group.committed_index(), ..write }
-                }
-                Err(failure) => tracing::debug!(%failure, "failed to commit an audit record; retrying"),
+        let command = Command::RecordEvent { who: who.clone(), time_ms: *time_ms, event: event.clone() };
+        match group.propose_with_id(Some(write), command).await {
+            Ok(_) => return,
+            // An earlier attempt may have succeeded. A duplicate is better than a missing record.
+            Err(failure) if failure.code == Code::Forgotten => {
+                write = WriteId { since: group.committed_index(), ..write }
             }
+            Err(failure) => tracing::debug!(%failure, "failed to commit an audit record; retrying"),
         }
         sleep(RETRY_DELAY).await;
     }
@@ -149,7 +147,7 @@ fn queue_summaries(group: &Group) {
 
 /// Records a `leader.changed` event for each term in which this node is the leader.
 async fn record_leader_terms(group: &Group, me: NodeId) {
-    let _ = group.changed().wait_for(|()| group.state().level() >= TOPICS).await;
+    let _ = group.changed().wait_for(|()| group.state().level() >= FLOOR).await;
     let mut leadership = group.leadership();
     let mut recorded_term = None;
     while let Ok(term) = leadership

@@ -3,7 +3,6 @@
 use longshore_state::{Command, State, Task, Writer};
 use longshore_transport::Peer;
 use longshore_wire::kv::{KvRequest, TxnOp};
-use longshore_wire::level::RIGHTS;
 use longshore_wire::rights::{KeyScope, SiteKeys, TopicRight};
 use longshore_wire::topic::{Commit, TopicRequest};
 use longshore_wire::worker::Fence;
@@ -81,10 +80,9 @@ impl<'a> TaskCaller<'a> {
         let Task { id, app, node, .. } = self.task;
         // No assignment has revision 0, so a write without a fence is rejected.
         let fence = self.fence.unwrap_or(Fence { revision: 0, partition: None });
-        let writer = || Writer { task: id.clone(), app: app.clone(), node: *node };
         WriteOrigin {
             fence: self.task.exclusive.then(|| (id.clone(), fence)),
-            writer: (self.state.level() >= RIGHTS).then(writer),
+            writer: Some(Writer { task: id.clone(), app: app.clone(), node: *node }),
             keys: self.state.flows().rights().key_scope(self.task),
         }
     }

@@ -4,7 +4,7 @@ use crate::consensus::Group;
 use longshore_state::{AdmissionCommand, Command, State, Ticket, TicketKey};
 use longshore_transport::{ClusterKey, SessionKey};
 use longshore_wire::handshake::MAX_TICKET_BYTES;
-use longshore_wire::level::{DURABLE_WORKERS, SAFE_CHANGES, SAFE_DEFAULTS};
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::{Code, Failure, NodeId, decode, encode};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -13,11 +13,11 @@ use tokio::time::timeout;
 /// continues without the key.
 const KEY_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Creates the ticket key before its first use, if the feature level allows it. A cluster that is restored from a
+/// Creates the ticket key before its first use. A cluster that is restored from a
 /// snapshot without the key could not open tickets that were issued later.
 pub(crate) async fn ensure_ticket_key(group: &Group) {
     let state = group.state();
-    if state.auth().ticket_key().is_some() || state.level() < DURABLE_WORKERS {
+    if state.auth().ticket_key().is_some() {
         return;
     }
     let create_key = async {
@@ -54,10 +54,6 @@ pub(crate) fn open(state: &State, sealed: &[u8]) -> Option<Ticket> {
     let key = SessionKey::new(state.auth().ticket_key()?.0);
     let mut ticket: Ticket = decode(&key.open(sealed)?).ok()?;
     // A snapshot with a pinned feature level may be older than the ticket, whose labels could then not enter the log.
-    if state.level() < SAFE_CHANGES {
-        ticket.labels = None;
-        ticket.succession = None;
-    }
     if state.level() < SAFE_DEFAULTS {
         ticket.configured_labels = None;
     }

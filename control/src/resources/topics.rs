@@ -9,8 +9,7 @@ use longshore_http::topics::Store;
 use longshore_state::{Command, Event, Reply, State, Topic, TopicCommand, check_commit};
 use longshore_transport::Peer;
 use longshore_wire::kv::{Consistency, WriteId};
-use longshore_wire::level::SAFE_CHANGES;
-use longshore_wire::topic::{Append, Commit, EVENTS, Item, Page, Read, Start, TopicReply, TopicRequest, check_records};
+use longshore_wire::topic::{Append, EVENTS, Item, Page, Read, Start, TopicReply, TopicRequest, check_records};
 use longshore_wire::worker::{TaskTopic, TopicResponse};
 use longshore_wire::{Code, Failure, RequestId};
 use std::sync::Arc;
@@ -109,9 +108,8 @@ impl Topics {
                     _ => Err(reused_id_failure()),
                 }
             }
-            TopicRequest::Commit(mut commit) => {
+            TopicRequest::Commit(commit) => {
                 check_commit(&commit)?;
-                self.fit_to_level(&mut commit).await?;
                 match self.write(id, Command::Topic(TopicCommand::Commit(commit))).await? {
                     Reply::Done => Ok(TopicReply::Committed),
                     _ => Err(reused_id_failure()),
@@ -135,23 +133,6 @@ impl Topics {
                 Ok(TopicReply::Info(group.map_or_else(|| topic.info(), |group| topic.info_of_group(&group))))
             }
         }
-    }
-
-    /// Removes the fields of a commit that the cluster's feature level cannot apply, and checks the topic's id here
-    /// instead.
-    async fn fit_to_level(&self, commit: &mut Commit) -> Result<(), Failure> {
-        if !commit.has_seek_fields() || self.group.state().level() >= SAFE_CHANGES {
-            return Ok(());
-        }
-        let state = self.read_state(Consistency::Linearizable).await?;
-        if state.level() < SAFE_CHANGES {
-            state.topics().find(&commit.topic)?.check_id(commit.topic_id.take())?;
-            commit.seek = false;
-            for offset in &mut commit.offsets {
-                offset.last_seek = None;
-            }
-        }
-        Ok(())
     }
 
     async fn write(&self, id: Option<WriteId>, command: Command) -> Result<Reply, Failure> {

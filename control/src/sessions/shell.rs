@@ -83,7 +83,7 @@ impl ShellRelay {
         Ok(())
     }
 
-    /// Replaces the stream's rejection by an old worker, or by its old owner, with advice. Levels are not checked in
+    /// Replaces the stream's rejection by an old worker with advice. Levels are not checked in
     /// advance, because a worker's is recorded only some time after it has connected.
     fn explain(&self, failure: Failure) -> Failure {
         if failure.code != Code::Unsupported {
@@ -91,15 +91,11 @@ impl ShellRelay {
         }
         let state = self.group.state();
         let Some(worker) = state.nodes().node(self.worker) else { return failure };
-        let outdated = match state.nodes().owner_of(self.worker).and_then(|(owner, _)| state.nodes().node(owner)) {
-            Some(owner) if owner.level < level::SHELL => {
-                format!("worker '{}' is connected to control node '{}', which", worker.name, owner.name)
-            }
-            _ if worker.supported_level() < level::SHELL => format!("worker '{}'", worker.name),
-            _ => return failure,
-        };
+        if worker.supported_level() >= level::SHELL {
+            return failure;
+        }
         let advice = "needs release 0.5.0 or later for `shell` and `task exec`; see `longshore node upgrade`";
-        Failure::new(Code::Unsupported, format!("{outdated} {advice}"))
+        Failure::new(Code::Unsupported, format!("worker '{}' {advice}", worker.name))
     }
 }
 

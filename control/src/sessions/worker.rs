@@ -353,10 +353,7 @@ impl WorkerSession {
             if !is_accepted {
                 return;
             }
-            let state = self.context.attacher.group.state();
-            let record = state.nodes().node(self.peer.node);
             let attached = AttachedSession {
-                has_unrecorded_runtimes: record.is_some_and(|it| *it.missing_runtimes != *attach.missing_runtimes),
                 id: self.id,
                 boot: attach.boot,
                 level: attach.level,

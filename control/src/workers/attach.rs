@@ -176,7 +176,6 @@ impl Attacher {
     }
 
     async fn update_record(&self, peer: &Peer, attach: &Attach) -> Result<(), Failure> {
-        let stores_missing_runtimes = self.group.state().level() >= longshore_wire::level::PROBLEMS;
         let worker = WorkerNode {
             node: peer.node,
             name: self.group.state().auth().registered_name(peer.node, &attach.name),
@@ -184,7 +183,7 @@ impl Attacher {
             labels: attach.labels.clone(),
             release: attach.release.clone(),
             runtimes: attach.runtimes.clone(),
-            missing_runtimes: if stores_missing_runtimes { attach.missing_runtimes.clone() } else { Vec::new() },
+            missing_runtimes: attach.missing_runtimes.clone(),
             addresses: attach.published.clone(),
             credential: peer.credential.clone(),
             secret: peer.secret_number,

@@ -353,14 +353,8 @@ mod tests {
         let (lifecycle, _requests) = Lifecycle::new();
         let connection = Arc::new(WorkerConnection::new(NodeId::from(1)));
         let (worker, session) = session_pair(NodeId::from(1)).await;
-        let attached = AttachedSession {
-            id: 1,
-            boot: RequestId::from_u128(1),
-            level: 2,
-            platform: Default::default(),
-            has_unrecorded_runtimes: false,
-            session,
-        };
+        let attached =
+            AttachedSession { id: 1, boot: RequestId::from_u128(1), level: 2, platform: Default::default(), session };
         connection.attach(attached, Report { state: NodeState::Ready, tasks: vec![], archives: vec![] });
         let (count, mut starts) = watch::channel(0);
         let proxy = move || {

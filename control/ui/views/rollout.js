@@ -132,11 +132,11 @@ export const OutdatedSecrets = ({ secrets = [] }) => secrets.length > 0 && html`
   <//>`;
 
 /** @param {{workers: UnprotectedWorkers}} props */
-export const MissingProtections = ({ workers: { count, nodes, lacks, cluster_level: isClusterLevel } }) => html`
+export const MissingProtections = ({ workers: { count, nodes, lacks } }) => html`
   <${Panel} title="Missing protections" id="unprotected">
     <div class="total">
       <p>On ${formatCount(count, "worker")}: ${formatNames(nodes, count)}</p>
       <ul>${lacks.map((protection) => html`<li><${State} tone="warn">${MISSING_PROTECTIONS[protection] ?? humanize(protection)}<//></li>`)}</ul>
-      <p class="muted">${isClusterLevel ? "The cluster's feature level is too low. Upgrade all control nodes, and then the workers." : "Upgrade these workers to protect their tasks."}</p>
+      <p class="muted">Upgrade these workers to protect their tasks.</p>
     </div>
   <//>`;

@@ -3,7 +3,7 @@
 use crate::convert;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use longshore_api::{Danger, ProblemReason, Refusal, legacy};
+use longshore_api::{Danger, ProblemReason, Refusal};
 use longshore_wire::{Code, Failure};
 
 const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
@@ -39,7 +39,7 @@ impl Problem {
     }
 
     pub(crate) fn key_not_found(key: &str) -> Self {
-        let failure = Failure::new(Code::NotFound, legacy::key_not_found(key));
+        let failure = Failure::new(Code::NotFound, format!("there is no key '{key}'"));
         Self { reason: Some(ProblemReason::KeyNotFound), ..failure.into() }
     }
 

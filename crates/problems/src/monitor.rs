@@ -18,8 +18,6 @@ use ending::{Ending, is_out_of_sight};
 use longshore_api::status::ProblemKind as Kind;
 use longshore_state::{CaseId, Command, Headline, MAX_CASES_PER_COMMAND, OpenCase, ProblemCommand, ProblemId};
 use longshore_wire::NodeId;
-use longshore_wire::level::PROBLEMS;
-use longshore_wire::level::SITE_PROBLEMS;
 use services::DownServices;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -87,7 +85,7 @@ impl Monitor {
     /// Returns the announcements that are due after a scan. `now_ms` is the time of a monotonic clock. Commands that
     /// are not committed recur later.
     pub fn due_commands(&mut self, scan: &Scan, now_ms: u64) -> Vec<Command> {
-        if !scan.inputs.quorum || scan.inputs.state.level() < PROBLEMS {
+        if !scan.inputs.quorum {
             return Vec::new();
         }
         self.next_open_ms.retain(|_, next_ms| *next_ms > now_ms);
@@ -117,7 +115,7 @@ impl Monitor {
                     let case = (Arc::clone(&problem), worker);
                     let open = scan.inputs.state.open_problems().get(&case);
                     let is_open = open.is_some_and(|it| !has_recurred(finding, it));
-                    for service in finding.services.iter().filter(|_| scan.inputs.state.level() >= SITE_PROBLEMS) {
+                    for service in &finding.services {
                         let is_new = open.is_some_and(|it| !it.facts.services.contains(service));
                         is_due |= self.services.record(&case, service, now_ms) >= delay_ms && is_new;
                     }

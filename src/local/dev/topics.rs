@@ -8,7 +8,7 @@ use longshore_wire::topic::EVENTS;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-/// Waits for a new cluster to raise its feature level, which happens shortly after startup. A timeout is not an
+/// Waits for a cluster of an earlier release to raise its feature level, which happens shortly after startup. A timeout is not an
 /// error here, because the deploy then fails with the reason.
 pub(super) async fn wait_for_level(client: &Client) -> anyhow::Result<()> {
     let start = Instant::now();

@@ -6,7 +6,6 @@ use super::shared::{local_origin, retry_transient};
 use super::{Connector, ConnectorSettings};
 use crate::event::Port;
 use crate::hub::{Context, Delivery, Outlet};
-use crate::legacy::CAS_ERROR;
 use crate::prelude::*;
 use crate::socket::{AppSocket, Consistency, error_code, is_offline, is_transient};
 use crate::troy::parse_json;
@@ -42,7 +41,8 @@ struct CasMismatchError {
 
 impl fmt::Display for CasMismatchError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{CAS_ERROR}: expected {} but found {}.", self.expected, self.found)
+        // Flows match on this text, as in Tremor.
+        write!(out, "CAS error: expected {} but found {}.", self.expected, self.found)
     }
 }
 

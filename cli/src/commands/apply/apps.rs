@@ -15,7 +15,6 @@ use longshore_archive::{Limits, PackOptions, PullRequest, toml_to_json};
 use longshore_state::PlacementSpec;
 use longshore_wire::app::{self, Manifest};
 use longshore_wire::data::DataPolicy;
-use longshore_wire::level::{ADOPTION, FIRST};
 use longshore_wire::version::VersionDetails;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -129,11 +128,6 @@ impl Apps {
         self.resolved
             .values()
             .map(|resolved| (self.archives[resolved.archive].manifest.name.as_str(), &resolved.declared))
-    }
-
-    /// Returns the feature level that `adopt` needs if a flow has it, because a dry run then asks the workers.
-    pub(super) fn adoption_level(&self) -> u32 {
-        if self.flows().any(|(_, flow)| flow.settings.adopt.is_some()) { ADOPTION } else { FIRST }
     }
 
     /// Looks up which deployed versions are identical to each archive.

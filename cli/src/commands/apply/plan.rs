@@ -32,7 +32,6 @@ use longshore_api::instances::{
 use longshore_api::secrets;
 use longshore_api::tasks::ChangePhase;
 use longshore_api::topics::{self, NewTopic, TopicSummary};
-use longshore_wire::level::GATE;
 use longshore_wire::secret::split_declared;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
@@ -73,13 +72,7 @@ pub(super) enum FlowStep {
 
 impl Plan {
     /// Compares the apply file with the cluster's state, and returns the changes needed to match the file.
-    pub(super) async fn build(
-        client: &Client,
-        file: &ApplyFile,
-        apps: &Apps,
-        args: &Apply,
-        level: u32,
-    ) -> anyhow::Result<Self> {
+    pub(super) async fn build(client: &Client, file: &ApplyFile, apps: &Apps, args: &Apply) -> anyhow::Result<Self> {
         let report = Report { name: file.name.clone(), dry_run: args.dry_run, ..Report::default() };
         let mut plan = Self { report, ..Self::default() };
         let topics = client.call(topics::LIST, []).await?;
@@ -122,7 +115,7 @@ impl Plan {
                     plan.plan_update(client, &entry, &instance, args).await?;
                     plan.existing.push(instance);
                 }
-                None => plan.plan_start(client, &entry, (level >= GATE).then_some(&args.waves)).await?,
+                None => plan.plan_start(client, &entry, &args.waves).await?,
             }
             if args.dry_run {
                 let planned = plan.report.changes.iter().filter(|change| change.name == *name).flat_map(|it| &it.plan);
@@ -249,7 +242,7 @@ impl Plan {
         &mut self,
         client: &Client,
         entry: &FlowEntry<'_>,
-        flags: Option<&RolloutOptions>,
+        flags: &RolloutOptions,
     ) -> anyhow::Result<()> {
         let FlowEntry { file, apps, name, flow, resolved } = *entry;
         let on = flow.on.get_ref().to_string();
@@ -276,8 +269,8 @@ impl Plan {
             lease_ms,
             rollout: flow.rollout.clone(),
             window: entry.window().cloned(),
-            flags: flags.map(options::to_request),
-            replace_options: flags.is_some(),
+            flags: Some(options::to_request(flags)),
+            replace_options: true,
             ..StartFlow::default()
         };
         let Preview { plan, mut warnings, .. } = self.judge(entry, preview::start(client, entry, &request).await)?;

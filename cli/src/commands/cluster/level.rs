@@ -1,11 +1,11 @@
-//! `longshore cluster level`. Uses only routes of release 0.1.0, so the level can be pinned before any upgrade.
+//! `longshore cluster level`: shows, pins and unpins the feature level.
 
 use crate::args::cluster::Level;
 use crate::common::{Remote, floor};
 use crate::output::{self, cell};
 use longshore_api::cluster::{self, ClusterStatus};
-use longshore_api::{Code, Consistency, Error, ReadQuery, kv};
-use longshore_wire::level::{CURRENT, FLEET, PIN_KEY};
+use longshore_api::{Code, Error, kv};
+use longshore_wire::level::{CURRENT, PIN_KEY};
 use serde::Serialize;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -47,13 +47,6 @@ pub(super) async fn level(remote: &Remote, args: &Level) -> anyhow::Result<()> {
     status.level_held = is_pinned;
     let report = LevelReport { level: status.feature_level, held: is_pinned, held_back_by: &status.held_back_by };
     remote.print(&report, |_| output::line(&format!("feature level {}", output::sanitize(&describe(&status)))))
-}
-
-/// Whether an operator has prevented the feature level from rising. Release 0.1.0 omits this from its status, so the KV
-/// key that pins the level is read as well. The read is local, so it works without a quorum.
-pub(super) async fn is_pinned(remote: &Remote, status: &ClusterStatus) -> bool {
-    let key = remote.api.call(kv::GET, [PIN_KEY]).query(&ReadQuery { consistency: Consistency::Local });
-    status.level_held || (status.feature_level <= FLEET && key.send().await.is_ok())
 }
 
 /// Describes the cluster's feature level, and what prevents it from rising.

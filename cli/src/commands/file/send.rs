@@ -12,7 +12,6 @@ use crate::common::fleet::prefix_lines;
 use crate::common::fleet::upload;
 use crate::common::queue;
 use crate::error::CliError;
-use crate::legacy;
 use crate::output::{self, Format, Progress};
 use anyhow::Context as _;
 use longshore_api::files::{self, FileLine};
@@ -51,7 +50,7 @@ pub(crate) async fn send(remote: &Remote, args: &SendFile) -> anyhow::Result<()>
     if args.queueing.queue {
         let check = NewQueueEntry { file: Some(request.clone()), dry_run: true, ..queue::new_entry(&args.queueing) };
         remote.api.call(longshore_api::queue::ADD, []).body(&check).await?;
-    } else if !any_worker_accepts(remote, &mut request).await? {
+    } else if !any_worker_accepts(remote, &request).await? {
         return Ok(());
     }
     let uploaded = upload(remote, local, size, &display_path).await?;
@@ -75,19 +74,8 @@ async fn send_request<'a>(
 }
 
 /// Checks before the upload that at least one worker would accept the file. If none would, prints why and fails.
-async fn any_worker_accepts(remote: &Remote, request: &mut files::SendFile) -> anyhow::Result<bool> {
-    let mut responses = match send_request(remote, request).await {
-        // Release 0.1.0 supports neither `keep_mode` nor `owner`.
-        Err(error) if error.downcast_ref().is_some_and(legacy::is_unknown_field) => {
-            anyhow::ensure!(request.owner.is_none(), "this control node does not support --owner; upgrade it");
-            output::message(
-                "warning: this control node cannot preserve the mode of a replaced file; upgrade it, or use --mode",
-            );
-            request.keep_mode = false;
-            send_request(remote, request).await?
-        }
-        responses => responses?,
-    };
+async fn any_worker_accepts(remote: &Remote, request: &files::SendFile) -> anyhow::Result<bool> {
+    let mut responses = send_request(remote, request).await?;
     let mut summary = Summary::new(responses.total);
     summary.can_queue = true;
     let mut rejections = Vec::new();

@@ -92,7 +92,7 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
     // The rollout does not wait for tasks that have no worker yet, so wait for them here.
     if has_rollout && !args.waves.detach && instance.pending > 0 && progress::suspension(&instance).is_none() {
         let deadline = Instant::now() + client.timeout();
-        instance = wait::until(Goal::ReadyWhereConnected, client, instance, (deadline, None)).await?;
+        instance = wait::until(Goal::ReadyWhereConnected, client, instance, deadline).await?;
     }
     remote.print(&instance, |_| Ok(()))
 }

@@ -16,8 +16,6 @@ use std::path::Path;
 const KEY_PREFIX: &str = "lsk_";
 /// The maximum number of secrets and webhooks that an error message names.
 const MAX_NAMED: usize = 10;
-/// The HTTP status with which releases before 0.5 reject a rotation.
-const METHOD_NOT_ALLOWED: u16 = 405;
 
 /// Runs a `longshore secret key` subcommand.
 pub(super) async fn run(remote: &Remote, args: Key) -> anyhow::Result<()> {
@@ -96,13 +94,7 @@ async fn load(remote: &Remote, file: &Path) -> anyhow::Result<()> {
 /// Starts or resumes a rotation of the key that encrypts secrets, and repeats the request until no value remains to be
 /// re-encrypted.
 async fn rotate(remote: &Remote, query: RotateKeyQuery) -> anyhow::Result<()> {
-    let mut rotated = match remote.api.call(secrets::ROTATE_KEY, []).query(&query).await {
-        Err(error) if error.status() == Some(METHOD_NOT_ALLOWED) => {
-            let message = "this control node's release cannot rotate the secret key; upgrade the control nodes";
-            return Err(error.with_message(message).into());
-        }
-        result => result?,
-    };
+    let mut rotated = remote.api.call(secrets::ROTATE_KEY, []).query(&query).await?;
     while rotated.remaining > 0 {
         output::message(&format!(
             "encrypted {} values with the new key; {} remain",

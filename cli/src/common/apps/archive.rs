@@ -1,15 +1,14 @@
 //! An archive on its way to the cluster: as a difference if possible, and otherwise whole.
 
 use super::difference::{self, Difference};
-use super::{check_size, explain_format, origin, pack_into, warn_of_outdated_templates};
+use super::{check_size, origin, pack_into, warn_of_outdated_templates};
 use crate::client::progress_reader;
 use crate::common::source;
-use crate::legacy;
 use crate::output::Progress;
 use anyhow::Context as _;
+use longshore_api::Client;
 use longshore_api::apps::{self, DeployQuery, Deployed};
 use longshore_api::uploads::SendQuery;
-use longshore_api::{Client, Code, Error};
 use longshore_archive::{PackOptions, PackReport};
 use longshore_wire::Digest;
 use longshore_wire::app::Manifest;
@@ -118,17 +117,10 @@ impl AppArchive {
             self.file.rewind()?;
             warn_of_outdated_templates(&self.file);
         }
-        check_size(client, self.file.metadata()?.len()).await.context(context)?;
+        check_size(self.file.metadata()?.len()).context(context)?;
         self.check_name(client).await?;
         let query = source::to_query(client, VersionDetails { origins: self.origins.clone(), ..details }).await?;
-        let result = self.send(client, query).await;
-        // A cluster with control nodes of an older release may be below the feature level of the archive's format.
-        let is_too_old = |error: &Error| error.code() == Code::Unsupported || legacy::is_manifest_rejected(error);
-        if result.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(is_too_old)) {
-            self.file.rewind()?;
-            explain_format(&self.file);
-        }
-        result
+        self.send(client, query).await
     }
 
     async fn send(&mut self, client: &Client, query: DeployQuery) -> anyhow::Result<Deployed> {

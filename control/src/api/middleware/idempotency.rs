@@ -67,11 +67,6 @@ async fn serve_idempotent(
 ) -> Result<Response, Problem> {
     let attempt =
         Attempt { context: Arc::clone(context), identity: RequestIdentity::new(id.id, &received), since: id.since };
-    let supported = context.read_best_effort().await.check_command(&attempt.claim_command());
-    if supported.is_err_and(|failure| failure.code == Code::Unsupported) {
-        // The feature level is too low. Older control nodes ignore the id too.
-        return Ok(audit::run_audited(&context.group, &endpoint, received).await);
-    }
     // The outcome is unknown: an earlier attempt may have run, and the id has not been looked up yet.
     let busy = |_| Failure::unknown(Code::Busy, "too many writes with a request id are in progress; try again later");
     let permit = IN_FLIGHT_PERMITS.try_acquire().map_err(busy)?;

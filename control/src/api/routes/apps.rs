@@ -14,8 +14,6 @@ use longshore_api::{Consistency, ReadQuery};
 use longshore_archive::Inspection;
 use longshore_http::{ClientConnection, Input, Problem};
 use longshore_state::{Command, Reply, State};
-use longshore_wire::app::LARGE_FORMAT;
-use longshore_wire::level::{IMAGES, SAFE_CHANGES};
 use longshore_wire::version::{MAX_MOUNTS_BYTES, VersionDetails};
 use longshore_wire::{Code, Failure};
 use std::collections::BTreeSet;
@@ -45,17 +43,10 @@ async fn install(api: &Api, inspection: Inspection, mut details: VersionDetails)
     let digest = inspection.digest;
     let size = inspection.size;
     let mut manifest = inspection.manifest;
-    if api.group.state().level() >= IMAGES {
-        details.images = longshore_archive::compose::image_digests(&manifest.files);
-    }
-    if api.group.state().level() >= longshore_wire::level::VALUE_WAVES {
-        details.file_labels = inspection.file_labels;
-    }
+    details.images = longshore_archive::compose::image_digests(&manifest.files);
+    details.file_labels = inspection.file_labels;
     details.sites = longshore_archive::site::digests(&manifest);
-    // Below the level, a large app is rejected, so its list is not needed either.
-    if api.group.state().level() >= SAFE_CHANGES || manifest.format >= LARGE_FORMAT {
-        manifest.omit_files();
-    }
+    manifest.omit_files();
     let install = Command::InstallApp { manifest, digest, size, details };
     // Check the feature level before replicating: an older control node would reject the archive as invalid.
     if api.group.state().check_command(&install).is_err()

@@ -87,7 +87,7 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         paused,
         selector: parse_selector(&selector.unwrap_or_default())?.to_string(),
         rollout_defaults: options::parse_stored(rollout.unwrap_or_default())?,
-        flags: options::parse_start_flags(flags, replace_options, &state)?,
+        flags: options::parse_start_flags(flags, replace_options)?,
         window: window.map(|window| options::parse_window(window, None)).transpose()?,
         ..on.map(parse_placement).transpose()?.unwrap_or_default()
     };

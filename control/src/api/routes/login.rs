@@ -11,7 +11,6 @@ use longshore_api::login::{self, LoggedIn, LoggedOut, Login, LoginProvider, Logi
 use longshore_http::{Input, Problem};
 use longshore_state::{Command, Maker, Token};
 use longshore_transport::LogLimit;
-use longshore_wire::level::{LOGIN, REVOCATIONS};
 use longshore_wire::{Code, Failure};
 
 /// Limit for the bodies of these routes, which need no token. An ID token with 200 groups has about 12 kB.
@@ -35,10 +34,6 @@ async fn start(api: Api, input: Input<0, (), StartLogin>) -> Result<LoginStarted
     // Anyone can call it, so it must not fill the event history.
     mark_audited();
     let provider = api.login.named(&input.body.provider)?;
-    // Otherwise a person would learn this only after signing in.
-    if api.read(Consistency::Linearizable).await?.level() < LOGIN {
-        return Err(Problem::unsupported(format!("logins need feature level {LOGIN}; see `longshore cluster level`")));
-    }
     Ok(provider.start(&input.body.redirect_uri).await?)
 }
 
@@ -46,11 +41,8 @@ async fn log_in(api: Api, input: Input<0, (), Login>) -> Result<LoggedIn, Proble
     mark_audited();
     let Grant { name, login, id_token, rule } =
         admit(&api, &input.body).await.map_err(|failure| refuse(&api, failure))?;
-    // A node that has just started may not have applied the cluster's feature level.
-    let state = api.read(Consistency::Linearizable).await?;
     let (secret, provider, created_ms) = (generate_token(), login.provider.clone(), now_ms());
     let expires = created_ms + rule.lifetime.as_millis() as u64;
-    let id_token = (state.level() >= REVOCATIONS).then_some(id_token);
     let token = Token {
         name: name.clone(),
         scope: rule.scope,
@@ -59,10 +51,10 @@ async fn log_in(api: Api, input: Input<0, (), Login>) -> Result<LoggedIn, Proble
         expires_ms: Some(expires),
         join: None,
         selector: rule.selector,
-        maker: Some(Maker { name: format!("login:{provider}"), ancestors: Vec::new(), id_token }),
+        maker: Some(Maker { name: format!("login:{provider}"), ancestors: Vec::new(), id_token: Some(id_token) }),
         login: Some(login),
     };
-    let info = describe(&state, &token);
+    let info = describe(&api.group.state(), &token);
     with_actor(name.clone(), api.group.propose_one(Command::CreateToken(token))).await.0?;
     tracing::info!(target: "longshore::audit", who = name, scope = %info.scope, "audit: logged in");
     Ok(LoggedIn { token: secret, name, provider, scope: info.scope, selector: info.selector, expires })

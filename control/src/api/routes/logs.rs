@@ -25,8 +25,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 /// Determines from the query which logs to read. `worker` limits the selection to one worker.
 fn parse_selection(
-    api: &Api,
-    (query, site): (&LogQuery, &Site),
+    query: &LogQuery,
+    site: &Site,
     instance: &str,
     worker: Option<NodeId>,
 ) -> Result<LogSelection, Problem> {
@@ -35,7 +35,7 @@ fn parse_selection(
         Some(LogFollow::ToEnd) => Follow::ToEnd,
         Some(LogFollow::Forever) => Follow::Forever,
     };
-    let selector = query.selector.as_deref().map(|text| parse_selector(text)).transpose()?;
+    let selector = query.selector.as_deref().map(parse_selector).transpose()?;
     let site = site.selector().cloned();
     let filter = parse_filter(query)?;
     Ok(LogSelection {
@@ -55,7 +55,7 @@ async fn instance_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Line
     let CallerName(caller) = input.extension();
     let Input { path: [instance], query, .. } = input;
     let state = api.read_best_effort().await;
-    let selection = parse_selection(&api, (&query, &site), &instance, None)?;
+    let selection = parse_selection(&query, &site, &instance, None)?;
     let not_found =
         || Failure::new(Code::NotFound, format!("there is no instance '{instance}'; see `longshore flow list`"));
     state.flows().instances().get(&instance).ok_or_else(not_found)?;
@@ -92,7 +92,7 @@ async fn task_logs(api: Api, input: Input<1, LogQuery>) -> Result<Reply<Lines<Lo
     // A task that has exited may no longer be in the state, but its id contains the short id of its worker.
     let (instance, short_id) = task.as_str().rsplit_once('-').ok_or_else(not_found)?;
     let worker = state.nodes().workers().find(|node| short_id.parse() == Ok(node.short_id.0)).ok_or_else(not_found)?;
-    let selection = parse_selection(&api, (&query, &site), instance, Some(worker.id))?;
+    let selection = parse_selection(&query, &site, instance, Some(worker.id))?;
     let exists = state.flows().task(&task).is_some();
     let waits_for_worker = exists && selection.follow != Follow::No;
     let mut reader = api.logs.read(&caller, selection)?;

@@ -13,7 +13,7 @@ use longshore_http::{Input, Problem};
 use longshore_state::{Command, JoinGrant, Login, Maker, Scope, Selector, State, Token, list_names};
 use longshore_transport::{Secret, make_verifier};
 use longshore_wire::credential::{JoinToken, MIN_ITERATIONS, Verifier};
-use longshore_wire::level::{IDENTITY, SAFE_DEFAULTS};
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::{ClusterUri, Code, Failure, Labels, Role};
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -26,13 +26,12 @@ async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<tokens::Token>
 }
 
 async fn create(api: Api, input: Input<0, (), NewToken>) -> Result<TokenCreated, Problem> {
-    // A node that has just started may not have applied the cluster's feature level.
     let state = api.read(Consistency::Linearizable).await?;
     // The body may have arrived long after the caller was authorized.
     let revoked = || Failure::new(Code::Unauthenticated, "the token was revoked");
     let digest = input.extension::<CallerToken>().digest;
     let parent = digest.map(|digest| state.auth().token_by_digest(digest).ok_or_else(revoked)).transpose()?;
-    let maker = (state.level() >= IDENTITY).then(|| maker(input.extension(), parent));
+    let maker = Some(maker(input.extension(), parent));
     let NewToken { name, scope, expires_in_ms, uses, labels, replaces, hold, selector } = input.body;
     let selector = selector.map(|text| Selector::parse_trusted(&text)).transpose()?.map(|parsed| parsed.to_string());
     let labels = labels.unwrap_or_default().parse::<Labels>().map_err(|error| Problem::invalid(error.to_string()))?;

@@ -4,7 +4,6 @@ use crate::leader::LeaderContext;
 use crate::secret_keys::SecretKeys;
 use longshore_state::{Command, StoredTarget, WebhookCommand};
 use longshore_wire::encode;
-use longshore_wire::level::TASK_CONFIG;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -16,9 +15,6 @@ pub(in crate::leader) async fn run(mut leader: LeaderContext, keys: SecretKeys) 
     loop {
         let tenure = leader.next_pass().await;
         let state = leader.group.state();
-        if state.level() < TASK_CONFIG {
-            continue;
-        }
         for webhook in state.webhooks().iter() {
             let StoredTarget::Plain(target) = &webhook.target else { continue };
             let sealing = async {

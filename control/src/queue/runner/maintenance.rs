@@ -6,7 +6,7 @@ use crate::workers::AttachedSession;
 use longshore_problems::maintenance::{self, Recovery};
 use longshore_state::gate::{RebootGate, Wait};
 use longshore_state::queue::{Action, Clearance, End, Machine, QueueCommand};
-use longshore_wire::level::{GATE, MAINTENANCE, PROBLEMS, STORED_SETTINGS};
+use longshore_wire::level::MAINTENANCE;
 use longshore_wire::maintenance::{Configure, MAX_REBOOT_CHECK_BYTES, Progress, Reboot, RebootCheck, RebootOptions};
 use longshore_wire::{Code, Failure, NodeId, Outcome, class, decode, encode};
 use std::collections::BTreeMap;
@@ -63,14 +63,14 @@ impl JobRunner {
     pub(super) fn renew_clearance(&self, earlier: Option<Clearance>) -> Result<Option<Arc<Clearance>>, Wait> {
         let (Some(earlier), state) = (earlier, self.context.group.state()) else { return Ok(None) };
         let clearance = RebootGate::around(&state, &earlier, now_ms()).clear(self.job.worker, &self.request.action)?;
-        Ok((state.level() >= GATE).then(|| Arc::new(clearance)))
+        Ok(Some(Arc::new(clearance)))
     }
 
     /// Keeps what works on the machine, to judge it afterwards. The error is when to try again.
     pub(super) async fn record_health(&mut self) -> Result<(), Duration> {
         let state = self.context.group.state();
         let restarts_worker = matches!(self.request.action, Action::Configure { .. }) || self.machine.is_some();
-        if !restarts_worker || state.level() < PROBLEMS {
+        if !restarts_worker {
             return Ok(());
         }
         let scan = self.context.problems.scan(state.applied()).await.map_err(|_| POLL_INTERVAL)?.scan;
@@ -122,9 +122,7 @@ impl JobRunner {
                 }
                 let _ = timeout(POLL_INTERVAL, attached.session.closed()).await;
             };
-            if matches!(self.request.action, Action::Configure { .. })
-                && self.context.group.state().level() >= STORED_SETTINGS
-            {
+            if matches!(self.request.action, Action::Configure { .. }) {
                 self.commit(QueueCommand::KeepSettings { job: self.job }).await;
             }
             Verdict::Finish(self.await_recovery(summary, &mut last_report).await)

@@ -260,10 +260,6 @@ impl Actor {
     /// Proposes the worker's feature level, platform, site addresses or capacity, if one differs from the state.
     fn report_level(&mut self, state: &State, view: &ConnectionView) {
         let Some(attached) = &view.attached else { return };
-        if attached.has_unrecorded_runtimes && state.level() >= longshore_wire::level::PROBLEMS {
-            // A worker registers its runtimes only when it attaches.
-            return attached.session.close(Failure::new(Code::Unavailable, "the cluster's feature level has risen"));
-        }
         let level = state.worker_level_update(self.worker(), attached.boot, attached.level);
         let addresses = || self.directory.as_ref()?.addresses_update(state, self.worker(), view);
         let platform = || state.platform_update(self.worker(), &attached.platform);

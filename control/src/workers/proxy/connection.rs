@@ -33,8 +33,6 @@ pub(crate) struct AttachedSession {
     pub(crate) level: u32,
     /// Labels that describe the worker's platform, such as its CPU architecture.
     pub(crate) platform: Arc<longshore_wire::Labels>,
-    /// Whether the worker lacks runtimes, and the cluster's feature level could not store that when it attached.
-    pub(crate) has_unrecorded_runtimes: bool,
     pub(crate) session: Session,
 }
 

@@ -1,7 +1,6 @@
 //! Tests of old rules that differ from the current ones and that the fixture's log does not exercise.
 
 use super::fixture;
-use crate::environment::rename_old_variables;
 use crate::replay::Replay;
 use crate::{selector, snapshot};
 use longshore_state::{Holder, Selector};

@@ -151,7 +151,7 @@ fn check_report(inputs: &Inputs, report: &Diagnostics, title: &str, findings: &m
         let message = format!("{title}: its certificate {}", if has_expired { "has expired" } else { "expires soon" });
         let advice = "Renew the certificates in `tls.cert_file`. Keep the CA, or the key and subject of a self-signed one, because offline machines trust no other";
         let finding = Finding::fixed(Kind::CertificateExpiring, message, advice);
-        findings.push(finding.critical_if(has_expired).detail(format!("Valid until {}"(expiry_ms))));
+        findings.push(finding.critical_if(has_expired).detail(format!("Valid until {}", format_time(expiry_ms))));
     }
     if let Some(offset_ms) = clock_skew_ms(report.time_ms, inputs.now_ms) {
         let message = format!("{title}: its clock differs from that of {}", inputs.state.nodes().node_name(inputs.me));

@@ -10,7 +10,6 @@ use longshore_state::{
     RolloutState, SecretRollout, SecretRolloutKind, Selector, SkipReason, State, Task,
 };
 use longshore_wire::NodeId;
-use longshore_wire::level::INCIDENTS;
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::verdict::Verdict;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -235,12 +234,8 @@ fn check_rollout(state: &State, instance: &Instance, rollout: &Rollout, subject:
         let advice = format!("Fix the cause and repeat the change; see `longshore task logs {name}`");
         let finding = Finding::fixed(Kind::RolloutFailed, message, advice).detail(failed.reason.clone());
         let key = IncidentKey::new(IncidentKind::RolloutFailed, name, None);
-        match state.incidents().get(&key) {
-            Some(incident) => finding.past(key, incident.time_ms),
-            // A lower feature level records no time, so the warning lasts until the next rollout.
-            None if state.level() < INCIDENTS => finding,
-            None => return None,
-        }
+        let time_ms = state.incidents().get(&key)?.time_ms;
+        finding.past(key, time_ms)
     } else {
         return None;
     };

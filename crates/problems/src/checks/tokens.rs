@@ -50,7 +50,7 @@ fn describe_expiry(token: &Token, expires_ms: u64) -> Finding {
             "Find it with `longshore token list`. Start the spares that have it before then, or give them a token with --hold",
         ),
     };
-    Finding::fixed(Kind::TokenExpiring, format!("{noun} expires at {}"(expires_ms)), advice)
+    Finding::fixed(Kind::TokenExpiring, format!("{noun} expires at {}", format_time(expires_ms)), advice)
 }
 
 #[cfg(test)]

@@ -6,8 +6,6 @@ use crate::summary::{self, names_of};
 use longshore_api::status::{ProblemSubject, Severity};
 use longshore_state::{CaseFacts, Category, Headline, NewEvent, ProblemId, State, list_names};
 use longshore_wire::NodeId;
-use longshore_wire::level::SITE_PROBLEMS;
-use std::collections::BTreeSet;
 
 /// A finding has a case for each worker that has the problem itself, or else a single one.
 pub(super) fn case_workers(finding: &Finding) -> impl Iterator<Item = Option<NodeId>> {
@@ -22,11 +20,7 @@ pub(super) fn cases(state: &State, finding: &Finding) -> impl Iterator<Item = (O
             amount: if index == 0 { finding.amount } else { 0 },
             worker_name: worker.map(|worker| state.nodes().node_name(worker)),
             occurred_ms: finding.occurrence.as_ref().map(|occurrence| occurrence.time_ms),
-            services: if state.level() >= SITE_PROBLEMS {
-                finding.services.iter().cloned().collect()
-            } else {
-                BTreeSet::new()
-            },
+            services: finding.services.iter().cloned().collect(),
         };
         (worker, facts)
     })

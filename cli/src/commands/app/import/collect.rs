@@ -8,11 +8,10 @@ use futures_util::{StreamExt as _, stream};
 use longshore_api::instances::{self, Instance, InstanceState, SkipReason};
 use longshore_api::nodes::{self, Node, NodeQuery};
 use longshore_api::tasks::{self, Differences};
-use longshore_api::{Client, Code, cluster};
+use longshore_api::{Client, Code};
 use longshore_archive::AppDir;
 use longshore_state::Selector;
 use longshore_wire::Labels;
-use longshore_wire::level::SITE_DIRS;
 use longshore_wire::site_dir::SiteDir;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,11 +104,6 @@ impl Site {
 
 /// Asks the workers of all running instances of the app. `selector` chooses sites, by any of their workers.
 pub(super) async fn collect(client: &Client, app: &AppDir, selector: Option<&str>) -> anyhow::Result<Found> {
-    let level = client.call(cluster::STATUS, []).await?.feature_level;
-    ensure!(
-        level >= SITE_DIRS,
-        "`app import` needs feature level {SITE_DIRS}, but the cluster is at level {level}; see `longshore cluster level`"
-    );
     let nodes =
         BTreeMap::from_iter(client.call(nodes::LIST, []).await?.into_iter().map(|node| (node.id.clone(), node)));
     let query = NodeQuery { selector: selector.map(str::to_owned), ..NodeQuery::default() };

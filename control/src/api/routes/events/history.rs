@@ -11,7 +11,6 @@ use longshore_api::{Consistency, Lines};
 use longshore_http::follow::{Feed, ReadResult, StreamBuilder, write_line};
 use longshore_http::{Input, Problem, Reply};
 use longshore_state::{CLUSTER_ACTOR, Event, RecordRef, Selector, State, check_kind, kind_matches};
-use longshore_wire::level::TOPICS;
 use longshore_wire::time::format_time;
 use longshore_wire::{Code, Failure};
 use std::borrow::Cow;
@@ -41,10 +40,6 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
         api.group.audit().queue.wait_until_committed().await;
     }
     api.read(consistency).await?;
-    if !api.group.wait_for_event_history_support().await {
-        let reason = format!("the event history needs feature level {TOPICS}; see `longshore cluster level`");
-        return Err(Failure::new(Code::Unsupported, reason).into());
-    }
     let changed = api.group.subscribe_applied();
     let last_id = api.group.state().last_event_id();
     if after > Some(last_id) && consistency == Consistency::Linearizable {

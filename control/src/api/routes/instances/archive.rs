@@ -5,7 +5,6 @@ use longshore_api::apps::PlannedArchive;
 use longshore_http::Problem;
 use longshore_state::{Command, State};
 use longshore_wire::app::Manifest;
-use longshore_wire::level::{ADOPTION, IMAGES};
 use longshore_wire::version::VersionDetails;
 use std::sync::Arc;
 
@@ -32,13 +31,7 @@ impl Target<'_> {
             return Err(Problem::invalid(format!("archive.manifest: it is not of the app '{}'", self.app)));
         }
         let digest = sha256.parse().map_err(|_| Problem::invalid("archive.sha256: expected 64 hexadecimal digits"))?;
-        // A deployment at a lower feature level records less too.
-        let details = VersionDetails {
-            images: if state.level() >= IMAGES { images } else { Default::default() },
-            mounts: if state.level() >= ADOPTION { mounts } else { Default::default() },
-            sites,
-            ..VersionDetails::default()
-        };
+        let details = VersionDetails { images, mounts, sites, ..VersionDetails::default() };
         let install = Command::InstallApp { manifest, digest, size: 0, details };
         let (state, version) = state.plan_install(&install, now_ms())?;
         Ok((Arc::new(state), Some(version)))

@@ -5,11 +5,10 @@ use crate::clock::now_ms;
 use longshore_api::instances::InstancePlan;
 use longshore_api::{Consent, Danger};
 use longshore_state::{
-    Canary, DesiredInstanceState, Distribution, Instance, InstanceSpec, Node, RolloutDefaults, RolloutState, Selector,
-    State, unmatched_selectors,
+    Canary, DesiredInstanceState, Distribution, Instance, InstanceSpec, Node, RolloutState, Selector, State,
+    unmatched_selectors,
 };
 use longshore_wire::data::DataPolicy;
-use longshore_wire::level::GATE;
 use longshore_wire::{Code, Failure};
 
 /// The parts of the specification that a request has set.
@@ -34,7 +33,7 @@ pub(super) fn check(state: &State, spec: &InstanceSpec, given: Given) -> Result<
         let dangers = Vec::from_iter(suspect_version(state, spec, given).map(force));
         return Ok(InstancePlan { dangers, ..InstancePlan::default() });
     };
-    let mut warnings = Vec::from_iter(lost_protections(state, stopped, spec));
+    let mut warnings = Vec::new();
     let mut dangers = Vec::new();
     match check_placement(state, stopped, spec, given)? {
         Some(text) if reaches_more_workers(state, stopped, spec, given)? => dangers.push(force(text)),
@@ -95,24 +94,6 @@ fn unused_canary(stopped: &Instance, started: &Instance, spec: &InstanceSpec) ->
             "the canary does not apply, because '{name}' is stopped: version {version} would start on all workers at once. To try it on some first, start '{name}' as it was, and then change it"
         )
     })
-}
-
-/// Below feature level 12, a start inherits nothing.
-fn lost_protections(state: &State, stopped: &Instance, spec: &InstanceSpec) -> Option<String> {
-    if state.level() >= GATE {
-        return None;
-    }
-    let freeze = stopped.freeze();
-    let frozen = state.nodes().workers().find(|node| freeze.matches(node));
-    let has_options = |options: &RolloutDefaults| *options != RolloutDefaults::default();
-    let losses = [
-        frozen.map(|node| format!("frozen workers such as '{}' start the same version as all others", node.name)),
-        (stopped.window.is_some() && spec.window.is_none()).then(|| "it has no maintenance window any more".to_owned()),
-        (has_options(&stopped.rollout_defaults) && !has_options(&spec.rollout_defaults))
-            .then(|| "its stored rollout options are gone".to_owned()),
-    ];
-    let losses: Vec<String> = losses.into_iter().flatten().collect();
-    (!losses.is_empty()).then(|| format!("'{}' was stopped, and starts anew: {}", stopped.name, losses.join("; ")))
 }
 
 /// Whether the defaults of a start may put a task where the stopped instance had none.

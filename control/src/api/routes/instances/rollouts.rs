@@ -12,10 +12,9 @@ use longshore_api::instances::{self as api, InstancePlan, PromoteRollout, StartR
 use longshore_api::{Consent, Consents, Consistency, Danger};
 use longshore_http::{Input, Problem};
 use longshore_state::{
-    ChangeKind, Command, Instance, Rollout, RolloutDefaults, RolloutState, SecretRolloutKind, State, Update,
-    UpgradeTarget, WindowChange, resolve_options,
+    ChangeKind, Command, Instance, Rollout, RolloutState, SecretRolloutKind, State, Update, UpgradeTarget,
+    WindowChange, resolve_options,
 };
-use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::{Code, Failure};
 
 /// Starts a rollout to the requested app version, by default the newest.
@@ -78,16 +77,13 @@ pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Res
 
 /// Validates a request to change an instance, and converts it to the `Update` that is committed.
 fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> Result<Update, Problem> {
-    // A request that changes neither the stored options nor the window must also work below their feature level.
-    let has_stored_settings = state.level() >= SAFE_CHANGES;
     let window = match (request.window, request.no_window) {
         (Some(_), true) => return Err(Problem::invalid("send either window or no_window, not both")),
         (Some(window), false) => Some(WindowChange::Set(options::parse_window(window, instance.window.as_ref())?)),
-        (None, no_window) => (no_window && has_stored_settings).then_some(WindowChange::Remove),
+        (None, no_window) => no_window.then_some(WindowChange::Remove),
     };
     let stored = request.rollout_options.map(options::parse_stored).transpose()?;
-    let stored = stored.filter(|stored| has_stored_settings || *stored != RolloutDefaults::default());
-    let mut overrides = options::parse_overrides(&request.rollout, state)?;
+    let mut overrides = options::parse_overrides(&request.rollout)?;
     if overrides.canary.is_none() && running_rollout(instance).is_some_and(|rollout| rollout.pending_canary().is_some())
     {
         // A newly stored canary replaces that of the unpromoted rollout, as the other new options do.
@@ -143,7 +139,7 @@ async fn start_rollout(
             ChangeKind::Upgrade(target),
             &options::parse_given(&request)?,
         ),
-        overrides: options::parse_overrides(&request, &state)?,
+        overrides: options::parse_overrides(&request)?,
     };
     carry_out(api, &state, Change { name, command, dry_run: request.dry_run, consents, danger }).await
 }

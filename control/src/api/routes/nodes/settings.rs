@@ -43,9 +43,7 @@ pub(super) async fn settings(api: Api, input: Input<1>) -> Result<nodes::WorkerS
     };
     let WorkerSettings { effective, overlay } = decode(&api.worker_requests.send(&request).await?)
         .map_err(|error| Failure::new(Code::Corrupt, format!("cannot decode the worker's response: {error}")))?;
-    // Below this level there is no copy yet.
-    let replacement =
-        if state.level() < level::STORED_SETTINGS { BTreeMap::new() } else { differences(&overlay, &stored) };
+    let replacement = differences(&overlay, &stored);
     Ok(nodes::WorkerSettings { settings: effective, overlay, replacement })
 }
 

@@ -163,7 +163,7 @@ fn location_updates(state: &State, node: NodeId, request: &DataRequest, copies: 
             let apps = apps.filter(|app| filter.app.as_ref().is_none_or(|filter_app| filter_app == app));
             apps.map(|app| command(filter, app, false)).collect()
         }
-        DataRequest::Restore { filter, .. } if state.flows().nodes().tracks_data() => {
+        DataRequest::Restore { filter, .. } => {
             let restored = copies.first().filter(|copy| check_name("app", &copy.app).is_ok());
             Vec::from_iter(restored.map(|copy| command(filter, &copy.app, true)))
         }

@@ -55,7 +55,7 @@ async fn save(api: Api, input: Input<0, (), SaveData>) -> LinesResponse<Transfer
     let timeout = targets::parse_timeout(timeout)?;
     let state = api.read_best_effort().await;
     let view = site.view(Arc::clone(&state));
-    let worker = find_transfer_worker(&state, &view, &node)?;
+    let worker = find_worker(&view, &node)?;
     let lookup = WorkloadLookup { api: &api, state: &state, view: &view, worker, caller: &caller, timeout };
     let workload = lookup.resolve(&instance, app.as_deref()).await?;
     let save = DataSave {
@@ -79,7 +79,7 @@ async fn load(api: Api, input: Input<0, (), LoadData>) -> LinesResponse<Transfer
     let content = file.as_ref().map(|file| parse_content(file, rate)).transpose()?;
     let state = api.read(Consistency::Linearizable).await?;
     let view = site.view(Arc::clone(&state));
-    let worker = find_transfer_worker(&state, &view, &node)?;
+    let worker = find_worker(&view, &node)?;
     let lookup = WorkloadLookup { api: &api, state: &state, view: &view, worker, caller: &caller, timeout };
     let workload = lookup.resolve_for_load(&instance, app.as_deref()).await?;
     if workload.keep_owners && worker.supported_level() < level::COMPOSE {
@@ -143,21 +143,6 @@ fn parse_content(file: &UploadedFile, rate: Option<u64>) -> Result<FileContent, 
         holder: parse_field("file.holder", &file.holder)?,
         rate: rate.map(|rate| rate.max(1)),
     })
-}
-
-/// Finds a worker in the caller's `view`, and checks that all control nodes support transfers. An older worker
-/// rejects the job itself.
-fn find_transfer_worker<'a>(state: &State, view: &'a State, node: &str) -> Result<&'a Node, Problem> {
-    let worker = find_worker(view, node)?;
-    if state.level() < level::DATA_TRANSFER {
-        let message = format!(
-            "saving and loading data needs feature level {}, but the cluster is at {}; upgrade all control nodes, and see `longshore cluster level`",
-            level::DATA_TRANSFER,
-            state.level()
-        );
-        return Err(Failure::new(Code::Unsupported, message).into());
-    }
-    Ok(worker)
 }
 
 fn job_request(worker: NodeId, request: &DataTransfer, caller: String, disconnect_timeout: Duration) -> FanOutRequest {

@@ -76,9 +76,7 @@ pub(super) async fn send(api: Api, input: Input<0, (), SendFile>) -> LinesRespon
     let content = content.map(|content| FileContent { holder: api.node_id, ..content });
     let SendFile { to: path, name, size, mode, keep_mode, owner, .. } = request;
     let write = FileWrite { path, name, size, mode, keep_mode, owner, content };
-    let is_old = |id: &NodeId| {
-        state.nodes().node(*id).is_some_and(|node| node.supported_level() < state.level().min(DURABLE_WORKERS))
-    };
+    let is_old = |id: &NodeId| state.nodes().node(*id).is_some_and(|node| node.supported_level() < DURABLE_WORKERS);
     let old_workers: HashSet<NodeId> = targets.iter().map(|(id, _)| *id).filter(is_old).collect();
     let (timeout, away) = match cached_file {
         Some(_) => (TRANSFER_TIMEOUT, Some(timeout.min(MAX_DISCONNECT_TIME))),

@@ -4,9 +4,8 @@ use crate::api::views::read::parse_selector;
 use longshore_api::instances::{self as api, StartRollout};
 use longshore_api::requests;
 use longshore_http::Problem;
-use longshore_state::{Batch, Canary, RolloutDefaults, RolloutOverrides, StartFlags, State};
+use longshore_state::{Batch, Canary, RolloutDefaults, RolloutOverrides, StartFlags};
 use longshore_wire::deployment::Window;
-use longshore_wire::level::SAFE_CHANGES;
 
 /// The shortest deadline of a rollout.
 const MIN_DEADLINE_MS: u64 = 1000;
@@ -27,25 +26,16 @@ pub(crate) fn parse_given(request: &StartRollout) -> Result<RolloutDefaults, Pro
 
 /// Parses what a rollout waits for: `canary` selects the tasks that change first, before an operator promotes the
 /// rollout, `now` ignores the maintenance window, and `freeze` selects the tasks that do not change.
-pub(crate) fn parse_overrides(request: &StartRollout, state: &State) -> Result<RolloutOverrides, Problem> {
+pub(crate) fn parse_overrides(request: &StartRollout) -> Result<RolloutOverrides, Problem> {
     let canary = request.canary.as_deref().map(parse_canary).transpose()?;
     let freeze = request.freeze.as_deref().map(parse_freeze).transpose()?;
-    if state.level() < SAFE_CHANGES {
-        // There are no canaries or windows yet, so a request to skip them must not require the higher level.
-        return Ok(RolloutOverrides {
-            canary: canary.filter(|canary| *canary != Canary::Off),
-            freeze,
-            ..RolloutOverrides::default()
-        });
-    }
     Ok(RolloutOverrides { canary, now: request.now, freeze, undoes_spec: request.undo == Some(api::Undo::Version) })
 }
 
-/// Returns `None` for a start that asks for nothing, which then needs no feature level.
+/// Returns `None` for a start that asks for nothing.
 pub(crate) fn parse_start_flags(
     request: Option<StartRollout>,
     replaces_options: bool,
-    state: &State,
 ) -> Result<Option<Box<StartFlags>>, Problem> {
     let request = request.unwrap_or_default();
     if request.to.is_some() || request.dry_run || request.archive.is_some() {
@@ -53,8 +43,7 @@ pub(crate) fn parse_start_flags(
             "flags: `to`, `dry_run` and `archive` are not allowed here; use `version`, `dry_run` and `archive` of the start",
         ));
     }
-    let flags =
-        StartFlags { options: parse_given(&request)?, overrides: parse_overrides(&request, state)?, replaces_options };
+    let flags = StartFlags { options: parse_given(&request)?, overrides: parse_overrides(&request)?, replaces_options };
     Ok((flags != StartFlags::default()).then(|| Box::new(flags)))
 }
 
@@ -167,11 +156,5 @@ mod tests {
         assert_eq!(first.time_zone, "UTC");
         let replaced = Window { time_zone: "Asia/Tokyo".into(), ..first };
         assert_eq!(parse_window(hours(), Some(&replaced)).unwrap(), replaced);
-    }
-
-    #[test]
-    fn skipping_canary_and_window_needs_no_feature_level() {
-        let request = StartRollout { canary: Some(String::new()), now: true, ..StartRollout::default() };
-        assert_eq!(parse_overrides(&request, &State::default()).unwrap(), RolloutOverrides::default());
     }
 }

@@ -46,16 +46,20 @@ pub(super) fn failed_changes(state: &State, instance: &Instance) -> Option<api::
     (!failed.is_empty()).then(|| api::FailedChanges { count: failed.len(), tasks: listed.collect() })
 }
 
-/// Describes the instance's workers that stop a task before its replacement is prepared, because their feature level or
-/// the cluster's is too low. Returns `None` if there are none.
+/// Describes the instance's workers that stop a task before its replacement is prepared, because their feature level is
+/// too low. Returns `None` if there are none.
 pub(super) fn unprotected_workers(state: &State, instance: &Instance) -> Option<api::UnprotectedWorkers> {
-    let cluster_level = state.level() < SAFE_CHANGES;
     let workers = state.flows().placed_tasks(instance).map(|(_, node)| node);
-    let older = workers.filter(|node| cluster_level || node.supported_level() < SAFE_CHANGES);
+    let older = workers.filter(|node| node.supported_level() < SAFE_CHANGES);
     let mut nodes = changes::sorted_names(state, older.map(|node| node.id));
     let count = nodes.len();
     nodes.truncate(MAX_LISTED_WORKERS);
-    (count > 0).then(|| api::UnprotectedWorkers { count, nodes, lacks: protections(state, instance), cluster_level })
+    (count > 0).then(|| api::UnprotectedWorkers {
+        count,
+        nodes,
+        lacks: protections(state, instance),
+        cluster_level: false,
+    })
 }
 
 /// Returns the ways in which an up-to-date worker keeps a change from interrupting this instance's tasks, such as
@@ -105,10 +109,7 @@ pub(super) fn rollback_preview(state: &State, instance: &Instance) -> Option<api
         None => instance.spec(),
     };
     let from = specification(state, instance, from);
-    // Below this level, secret values are part of a specification, and are rolled back with it.
-    let may_revert_secrets = state.level() < SAFE_CHANGES && to.secrets < from.secrets;
-    let secrets = if may_revert_secrets { reverted_secrets(state, instance) } else { Vec::new() };
-    Some(api::RollbackPreview { from, to, secrets, restored_secrets: Vec::new() })
+    Some(api::RollbackPreview { from, to, secrets: Vec::new(), restored_secrets: Vec::new() })
 }
 
 /// Describes a rollback of the instance's last change of secrets. Returns `None` if the earlier values are erased.

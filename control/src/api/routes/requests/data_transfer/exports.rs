@@ -1,6 +1,6 @@
 //! `/v1/nodes/N/exports/ID`: relays a packed data directory from its worker, or deletes it there.
 
-use super::{find_transfer_worker, job_request};
+use super::{find_worker, job_request};
 use crate::api::Api;
 use crate::api::middleware::access::{CallerName, left_site};
 use crate::api::middleware::site::Site;
@@ -34,7 +34,7 @@ pub(super) async fn read(api: Api, input: Input<2, ExportQuery>) -> Result<Reply
     let Input { path: [node, id], query, .. } = input;
     let request = ExportRead { id: parse_field("id", &id)?, offset: query.offset.unwrap_or(0), rate: query.rate };
     let state = api.read_best_effort().await;
-    let worker = find_transfer_worker(&state, &site.view(Arc::clone(&state)), &node)?.id;
+    let worker = find_worker(&site.view(Arc::clone(&state)), &node)?.id;
     let stream = api.router.open(worker, class::DATA_READ, encode(&request), Hop::Allowed).await?;
     let mut chunks = ReaderStream::with_capacity(stream, READ_BUFFER_BYTES);
     // A rejection arrives in place of the first bytes, and must become the response's status.
@@ -58,7 +58,7 @@ pub(super) async fn delete(api: Api, input: Input<2>) -> Result<NodeResult, Prob
     let request = DataTransfer::DeleteExport(parse_field("id", &id)?);
     let state = api.read_best_effort().await;
     let view = site.view(Arc::clone(&state));
-    let worker = find_transfer_worker(&state, &view, &node)?;
+    let worker = find_worker(&view, &node)?;
     let job = FanOutRequest { timeout: RESPONSE_TIMEOUT, ..job_request(worker.id, &request, caller, Duration::ZERO) };
     let (_, reply) = std::pin::pin!(api.fan_out.collect_responses(job)?).next().await.ok_or_else(missing_response)?;
     reply?;
