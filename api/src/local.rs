@@ -72,11 +72,11 @@ responses! {
         pub instance: String,
         /// The version of the app that it runs.
         pub version: u32,
-        /// Its state.
+        /// The task's state, as the worker sees it.
         pub state: TaskState,
         /// The reason for the state, if it needs one.
         pub reason: Option<String>,
-        /// Its data directory.
+        /// The path of the task's data directory.
         pub data: String,
         /// The containers of a Compose project.
         pub containers: Vec<Container>,

@@ -32,9 +32,9 @@ responses! {
     pub struct MountedFile {
         /// The service that mounts it.
         pub service: String,
-        /// Its path in the container.
+        /// The file's path in the container.
         pub target: String,
-        /// Its path in the app.
+        /// The file's path in the app.
         pub path: String,
         /// Its entry in `adopt_accept`.
         pub name: String,

@@ -62,7 +62,7 @@ pub struct SavedImage {
 pub struct Layer {
     /// The digest of its uncompressed content.
     pub diff_id: Digest,
-    /// Its size in the file.
+    /// The layer's size in the image file, where it may be compressed.
     pub size: u64,
     path: String,
 }

@@ -94,7 +94,7 @@ impl Signature {
     }
 
     /// Returns the ranges of `gap` in a target that the base has too, in order, each with its offset in the base.
-    pub(crate) fn find_copies(&self, target: &dyn Base, gap: Range<usize>) -> io::Result<Vec<(Range<usize>, usize)>> {
+    pub(crate) fn shared_ranges(&self, target: &dyn Base, gap: Range<usize>) -> io::Result<Vec<(Range<usize>, usize)>> {
         let mut copies = Vec::<(Range<usize>, usize)>::new();
         if self.entries.is_empty() {
             return Ok(copies);

@@ -32,7 +32,7 @@ pub fn encode_upload(
     }
     let mut copies = shared.clone();
     for gap in gaps(size, shared.iter().map(|(range, _)| range)) {
-        copies.extend(signature.find_copies(target, gap)?);
+        copies.extend(signature.shared_ranges(target, gap)?);
     }
     copies.sort_unstable_by_key(|(range, _)| range.start);
     // No piece reaches into a shared part from outside, because it would have to read it.

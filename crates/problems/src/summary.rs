@@ -63,7 +63,7 @@ pub fn describe(state: &State, cases: &[&Finding]) -> StatusProblem {
     let is_uniform = cases.iter().all(|case| case.list_filter == example.list_filter);
     let mut advice = with_dismissal(&example.advice, example);
     if example.kind == ProblemKind::TaskMissing && cases.len() > 1 {
-        advice = format!("Do for each of these workers as for the first. {advice}");
+        advice = advise_each(cases);
     }
     StatusProblem {
         kind: example.kind,
@@ -80,6 +80,16 @@ pub fn describe(state: &State, cases: &[&Finding]) -> StatusProblem {
         since: if example.occurrence.is_some() { times.max() } else { times.min() },
         dismissible: example.is_dismissible(),
     }
+}
+
+/// Joins the advice of cases whose commands each name their own worker.
+fn advise_each(cases: &[&Finding]) -> String {
+    const MAX_ADVISED: usize = 3;
+    let mut advice = Vec::from_iter(cases.iter().take(MAX_ADVISED).map(|case| with_dismissal(&case.advice, case)));
+    if cases.len() > MAX_ADVISED {
+        advice.push("For the other workers, see `longshore status --where name=WORKER`".to_owned());
+    }
+    advice.join(". ")
 }
 
 /// Adds how to dismiss a finding to some advice, if it is a past incident.

@@ -95,9 +95,9 @@ impl Edit {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountedFile {
     pub service: String,
-    /// Its path in the container.
+    /// The file's path in the container.
     pub target: String,
-    /// Its path in the app.
+    /// The file's path in the app.
     pub path: String,
     /// Its entry in `adopt_accept`.
     pub name: String,

@@ -152,8 +152,8 @@ fn a_wrong_difference_is_rejected_and_changes_nothing() {
         ("till", own.as_str(), &b"no difference at all"[..], "difference rejected"),
         ("till", &own, &whole[..30], "difference rejected"),
         ("till", &own, &whole[..28], "archive rejected"),
-        ("till", &own, &copy(0, size, 512), "its base does not have"),
-        ("till", "", &whole, "its base does not have"),
+        ("till", &own, &copy(0, size, 512), "does not match the stored archive"),
+        ("till", "", &whole, "does not match the stored archive"),
         ("till", &format!("{own}&offset=5"), &whole, "has only 0 bytes"),
         ("other", &own, &whole, "has no version with the SHA-256"),
     ] {

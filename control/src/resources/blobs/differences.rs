@@ -164,7 +164,9 @@ impl Blobs {
         let decoded = decode_upload(BufReader::with_capacity(CHUNK_BYTES, input), base, &mut out);
         decoded.map_err(|error| {
             let reason = match error {
-                DecodeError::DamagedBase => "it refers to bytes that its base does not have".to_owned(),
+                DecodeError::DamagedBase => {
+                    "it does not match the stored archive that it is based on; upload the whole archive".to_owned()
+                }
                 other => other.to_string(),
             };
             out.failure.unwrap_or_else(|| Failure::new(Code::Corrupt, format!("difference rejected: {reason}")))
@@ -217,5 +219,10 @@ async fn run<T: Send + 'static>(job: impl FnOnce() -> Result<T, Failure> + Send 
         let _permit = permit;
         job()
     };
-    spawn_blocking(job).await.map_err(|_| Failure::new(Code::Internal, "the work on a difference panicked"))?
+    spawn_blocking(job).await.map_err(|_| {
+        Failure::new(
+            Code::Internal,
+            "failed to process the uploaded difference; see the control node's log, and deploy again",
+        )
+    })?
 }

@@ -127,7 +127,7 @@ impl Project {
             if !rustix::process::geteuid().is_root() {
                 return Err(ProjectError::NeedsRoot("keep the owners of the files"));
             }
-            let copies = old.find_copies(new, self.project_dir())?;
+            let copies = old.data_to_copy(new, self.project_dir())?;
             let changes = match Adoption::read(&self.dir).map_err(unrecorded)? {
                 // The old project no longer runs as it did.
                 Some(begun) => begun.changes,

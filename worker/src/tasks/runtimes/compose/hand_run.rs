@@ -121,7 +121,7 @@ impl Project {
 impl HandRun {
     /// Decides what to copy, so that each service finds at each path what it has there now. `project_dir` is that of the
     /// new project, relative to its app. Blocks.
-    pub(super) fn find_copies(&self, new: &Adapted, project_dir: &Path) -> Result<Copies, ProjectError> {
+    pub(super) fn data_to_copy(&self, new: &Adapted, project_dir: &Path) -> Result<Copies, ProjectError> {
         if self.containers.is_empty()
             && let Some(dir) = self.own_volumes().find_map(|volume| volume.labels.get(EXPORT_DIR_LABEL))
         {

@@ -138,7 +138,7 @@ impl Services<'_> {
             found.add_unimportable(Difference::new(Kind::Setting, "image", name));
         }
         if self.old.is_running() && self.old.count_replicas(name) != service.replicas() {
-            found.add(Difference::new(Kind::Setting, "replicas", name), [self.keep_replicas(name)]);
+            found.add(Difference::new(Kind::Setting, "replicas", name), [self.replicas_edit(name)]);
         }
     }
 
@@ -180,7 +180,7 @@ impl Services<'_> {
             || lines.any(|(key, text)| key.trim() == variable && text.contains(value))
     }
 
-    fn keep_replicas(&self, name: &str) -> Edit {
+    fn replicas_edit(&self, name: &str) -> Edit {
         let has_scale = self.new.model.services.get(name).is_some_and(|service| !service.get("scale").is_null());
         let path: &[&str] =
             if has_scale { &["services", name, "scale"] } else { &["services", name, "deploy", "replicas"] };
@@ -210,7 +210,7 @@ impl Services<'_> {
             edits.push(key("depends_on", json!(dependencies)));
         }
         if self.old.count_replicas(name) > 1 {
-            edits.push(self.keep_replicas(name));
+            edits.push(self.replicas_edit(name));
         }
         own.into_remedies().chain(edits.into_iter().map(Remedy::from)).collect()
     }

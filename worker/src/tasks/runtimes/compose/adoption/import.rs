@@ -31,8 +31,8 @@ impl Project {
         let Some(old) = self.find_adoptee(&plan.launch).await?.filter(|_| !is_adopting) else {
             return Ok(Import { has_adopted: is_adopting || self.has_adopted(), ..Import::default() });
         };
-        let (new, activated) = self.load_as_run(plan, &old).await?;
-        let copies = old.find_copies(&new, self.project_dir())?;
+        let (new, activated) = self.model_with_running_profiles(plan, &old).await?;
+        let copies = old.data_to_copy(&new, self.project_dir())?;
         let mut import = Import { project: Some(old.name.clone()), ..Import::default() };
         import.edits.extend(activated.iter().map(|name| Edit::replace(&["services", name, "profiles"], Value::Null)));
         for remedy in self.compare(&plan.launch, &old, (&new, &copies)).await?.into_remedies() {
@@ -46,7 +46,11 @@ impl Project {
     }
 
     /// Loads the project with those services of inactive profiles that the old project runs, and names them.
-    async fn load_as_run(&self, plan: &RunPlan, old: &HandRun) -> Result<(Adapted, Vec<String>), ProjectError> {
+    async fn model_with_running_profiles(
+        &self,
+        plan: &RunPlan,
+        old: &HandRun,
+    ) -> Result<(Adapted, Vec<String>), ProjectError> {
         let progress = AtomicU64::default();
         let active = self.load_leniently(plan, &progress).await?;
         let runs = old.containers.iter().filter(|it| it.is_replica() && (it.may_run() || !old.is_running()));

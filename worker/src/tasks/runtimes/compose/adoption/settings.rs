@@ -136,7 +136,7 @@ impl Settings<'_> {
             Shape::Map(Kind::Setting) if !new[entry].is_null() => Edit::replace(&of_entry, old[entry].clone()),
             // A variable without a value is unset, whereas a reset one could still come from an `env_file`.
             Shape::Map(_) => Edit::merge(&of_entry, old[entry].clone()),
-            // If it is enough to add to the app's list, the site also gets what later versions add.
+            // Append to the app's list where possible, so that the site still gets later additions.
             Shape::List(..) if items(new).iter().all(|item| items(&old).contains(item)) => {
                 Edit::merge(&path, items(&old).iter().filter(|item| !items(new).contains(item)).cloned().collect())
             }
