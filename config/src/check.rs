@@ -138,10 +138,10 @@ impl Validator<'_> {
             ("auth.credential", &config.auth.credential),
             ("auth.worker_credential", &config.auth.worker_credential),
         ];
-        let runtimes = config.worker.runtimes.iter().map(|runtime| ("worker.runtimes", runtime));
+        let runtimes = config.worker.runtimes.iter().map(|runtime| ("worker.runtimes", runtime.name()));
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        let logins = config.login.iter().map(|login| ("login.name", &login.name));
-        for (key, name) in names.into_iter().chain(runtimes).chain(logins) {
+        let logins = config.login.iter().map(|login| ("login.name", login.name.as_str()));
+        for (key, name) in names.into_iter().map(|(key, name)| (key, name.as_str())).chain(runtimes).chain(logins) {
             if !(1..=64).contains(&name.len()) || !name.bytes().all(is_allowed) || name.starts_with('-') {
                 let message =
                     format!("'{name}' must be 1 to 64 letters, digits, '-', '_' or '.', and must not start with '-'");

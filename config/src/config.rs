@@ -5,6 +5,7 @@
 
 use crate::values::{duration, list, name_servers, ports};
 use crate::{Listen, Login, Proxy};
+use longshore_wire::Runtime;
 use longshore_wire::uri::TlsVerify;
 use longshore_wire::{ClusterUri, Labels, Role};
 use serde::{Deserialize, Serialize};
@@ -234,7 +235,7 @@ pub enum ControlOnStop {
 pub struct Worker {
     /// The runtimes to offer, provided that they are available on the machine.
     #[serde(deserialize_with = "list")]
-    pub runtimes: Vec<String>,
+    pub runtimes: Vec<Runtime>,
     /// The local accounts that a flow may run as with `user`.
     #[serde(deserialize_with = "list")]
     pub users: Vec<String>,
@@ -275,7 +276,7 @@ impl Worker {
 impl Default for Worker {
     fn default() -> Self {
         Self {
-            runtimes: ["exec", "troy", "docker"].map(str::to_owned).into(),
+            runtimes: vec![Runtime::Exec, Runtime::Troy, Runtime::Docker],
             users: Vec::new(),
             on_stop: WorkerOnStop::default(),
             exec: Vec::new(),

@@ -20,7 +20,7 @@ use longshore_cli::commands::apply::{self, ApplyFile, Apps};
 use longshore_cli::commands::{app, flow};
 use longshore_cli::error::{CliError, Exit};
 use longshore_cli::output;
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::service::SITE_LABEL;
 use nodes::DevCluster;
 use sites::DEFAULT_SITE;
@@ -197,9 +197,14 @@ async fn launch(client: &Client, args: &Dev, dir: &Path) -> anyhow::Result<Strin
     });
     secrets::put(client, args, declared.collect()).await?;
     // The workers share one machine, on which a second copy of a project would find its ports taken.
-    let is_project = flows.get("main").is_some_and(|flow| flow.runtime.as_deref() == Some(COMPOSE_RUNTIME));
+    let is_project =
+        flows.get("main").is_some_and(|flow| flow.runtime.as_deref().map(Runtime::from) == Some(Runtime::Compose));
     if is_project
-        && !client.call(LIST, []).await?.iter().any(|node| node.runtimes.iter().any(|name| name == COMPOSE_RUNTIME))
+        && !client
+            .call(LIST, [])
+            .await?
+            .iter()
+            .any(|node| node.runtimes.iter().any(|name| Runtime::from(name.as_str()) == Runtime::Compose))
     {
         let message = "a Compose project needs a running Docker engine that this user can access; check `docker ps`";
         return Err(CliError::new(Exit::Failed, message).into());

@@ -20,7 +20,7 @@ use longshore_spawn::JoinSet;
 use longshore_transport::{
     DialError, DialOptions, HandshakeError, Identity, Keyring, Secret, Stage, client_handshake, dial_traced,
 };
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::handshake::VERSION;
 use longshore_wire::{ClusterUri, Endpoint, NodeId, Role};
 use longshore_worker::{compose_obstacles, generated_secrets, stored_node_id};
@@ -75,7 +75,7 @@ pub(crate) async fn doctor(args: &ConfigFile, globals: &Globals) -> anyhow::Resu
             ));
         }
     }
-    if config.has_role(Role::Worker) && config.worker.runtimes.iter().any(|name| name == COMPOSE_RUNTIME) {
+    if config.has_role(Role::Worker) && config.worker.runtimes.contains(&Runtime::Compose) {
         for obstacle in longshore_spawn::spawn_blocking(compose_obstacles).await? {
             output::message(&format!("warning: this worker cannot run Compose projects: {obstacle}"));
         }

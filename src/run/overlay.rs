@@ -21,10 +21,11 @@ use longshore_cli::args::local::UpgradePhase;
 use longshore_cli::output::format_duration;
 use longshore_config::{Config, Overlay};
 use longshore_upgrade::Upgrader;
+use longshore_wire::Runtime;
 use longshore_wire::maintenance::{Configure, Progress};
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{ClusterUri, Code, Failure, Outcome, Role};
-use longshore_worker::{RUNTIME_NAMES, SettingsRequest, Worker};
+use longshore_worker::{SettingsRequest, Worker};
 use record::{Record, Trial, TrialState};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -190,9 +191,9 @@ impl Overlays {
         let config =
             loaded.map_err(|_| anyhow::anyhow!("timed out reading the files that the settings name"))???.config;
         if request.set.contains_key("worker.runtimes")
-            && let Some(name) = config.worker.runtimes.iter().find(|name| !RUNTIME_NAMES.contains(&name.as_str()))
+            && let Some(name) = config.worker.runtimes.iter().find(|name| matches!(name, Runtime::Other(_)))
         {
-            anyhow::bail!("worker.runtimes: '{name}' is none of {}", RUNTIME_NAMES.join(", "));
+            anyhow::bail!("worker.runtimes: '{name}' is none of {}", Runtime::join(&Runtime::BUILT_IN, ", "));
         }
         Ok(config)
     }
@@ -208,11 +209,13 @@ pub(super) struct Node<'a> {
 /// Fails if a task could not start again. A list is easily replaced by mistake, and running tasks would not show that.
 fn check_tasks(specs: &[TaskSpec], old: &Config, new: &Config) -> anyhow::Result<()> {
     for spec in specs {
-        for (key, needed, old, new) in [
-            ("worker.runtimes", Some(&spec.runtime), &old.worker.runtimes, &new.worker.runtimes),
-            ("worker.users", spec.settings.user.as_ref(), &old.worker.users, &new.worker.users),
+        let drops_runtime = old.worker.runtimes.contains(&spec.runtime) && !new.worker.runtimes.contains(&spec.runtime);
+        let is_dropped = |user: &&String| old.worker.users.contains(user) && !new.worker.users.contains(user);
+        for (key, dropped) in [
+            ("worker.runtimes", drops_runtime.then(|| spec.runtime.name())),
+            ("worker.users", spec.settings.user.as_ref().filter(is_dropped).map(String::as_str)),
         ] {
-            if let Some(name) = needed.filter(|name| old.contains(name) && !new.contains(name)) {
+            if let Some(name) = dropped {
                 anyhow::bail!(
                     "{key}: tasks here need '{name}'; keep it in the list, or stop '{}' first",
                     spec.instance

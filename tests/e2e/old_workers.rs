@@ -55,7 +55,7 @@ async fn attach(single: &SingleNode, level: u32, archives: &[Digest]) -> (Sessio
         labels: Default::default(),
         platform: Default::default(),
         release: "0".to_owned(),
-        runtimes: vec!["exec".to_owned()],
+        runtimes: vec!["exec".into()],
         missing_runtimes: Vec::new(),
         epoch: Epoch(0),
         published: Vec::new(),

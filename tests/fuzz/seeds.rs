@@ -139,7 +139,7 @@ fn messages() -> Vec<Vec<u8>> {
         labels: "core;group=a".parse::<Labels>().unwrap(),
         platform: Default::default(),
         release: "1.2.3".to_owned(),
-        runtimes: vec!["exec".to_owned()],
+        runtimes: vec!["exec".into()],
         missing_runtimes: Vec::new(),
         epoch: Epoch(1),
         published: vec!["longshore://c1:8139".parse().unwrap()],

@@ -48,5 +48,5 @@ pub use error::StartError;
 pub use link::{Tickets, generated_secrets};
 pub use options::{Listen, OnStop, Options, RestartCheck, SettingsOptions, SettingsRequest};
 pub use reserve::{OVERLAY_DIR, replace_file};
-pub use tasks::{Export, Exported, RUNTIME_NAMES, compose_obstacles, run_guard};
+pub use tasks::{Export, Exported, compose_obstacles, run_guard};
 pub use worker::Worker;

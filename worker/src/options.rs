@@ -4,6 +4,7 @@ use futures_util::future::BoxFuture;
 use longshore_discovery::ResolverOptions;
 use longshore_transport::{Backoff, DialOptions, ListenOptions, Secret, SessionOptions};
 use longshore_upgrade::Upgrader;
+use longshore_wire::Runtime;
 use longshore_wire::maintenance::{Configure, Progress, WorkerSettings};
 use longshore_wire::{ClusterUri, Labels};
 use std::net::SocketAddr;
@@ -36,7 +37,7 @@ pub struct Options {
     /// Settings for dialing control nodes.
     pub dial: DialOptions,
     /// The runtimes to offer, provided that they are available on this machine.
-    pub runtimes: Vec<String>,
+    pub runtimes: Vec<Runtime>,
     /// The Unix users that a flow may run as.
     pub users: Vec<String>,
     /// The executables that `longshore exec` may run: `any` for all, empty for none.

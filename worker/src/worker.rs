@@ -274,7 +274,7 @@ fn load_state_blocking(root: &Path, cluster: &str, keyring: Keyring) -> Result<L
 
 fn detect_runtimes(node: NodeId, options: &Options) -> Runtimes {
     let runtimes = Runtimes::detect(&options.runtimes, options.upgrades.clone());
-    tracing::info!(%node, name = options.name, runtimes = runtimes.names().join(","), "starting the worker");
+    tracing::info!(%node, name = options.name, runtimes = runtimes.names(), "starting the worker");
     runtimes
 }
 

@@ -18,7 +18,8 @@ use longshore_archive::template::outdated_archive_warnings;
 use longshore_archive::{
     ArchiveError, BaseImages, Cluster, Destination, Limits, PackOptions, PackPhase, PackProgress, PackReport,
 };
-use longshore_wire::app::{COMPOSE_RUNTIME, Manifest};
+use longshore_wire::Runtime;
+use longshore_wire::app::Manifest;
 use longshore_wire::level::IMAGES;
 use longshore_wire::version::VersionDetails;
 use std::fs::File;
@@ -74,7 +75,11 @@ pub(crate) fn reported_arch(node: &nodes::Node) -> Option<&str> {
 
 async fn find_destination(client: &Client) -> Result<Destination, Error> {
     let nodes = client.call(nodes::LIST, []).await?;
-    let workers = || nodes.iter().filter(|node| node.runtimes.iter().any(|runtime| runtime == COMPOSE_RUNTIME));
+    let workers = || {
+        nodes
+            .iter()
+            .filter(|node| node.runtimes.iter().any(|runtime| Runtime::from(runtime.as_str()) == Runtime::Compose))
+    };
     Ok(Destination {
         architectures: workers().filter_map(|node| architecture_of(reported_arch(node)?)).map(str::to_owned).collect(),
         accepts_huge: workers().all(|node| node.feature_level >= Some(IMAGES)),

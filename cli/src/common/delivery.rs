@@ -8,6 +8,7 @@ use crate::output::{self, format_count};
 use longshore_api::instances::{self, Instance, InstanceStopped};
 use longshore_api::tasks::{self, Task, TaskQuery};
 use longshore_api::{Client, Consistency, Empty};
+use longshore_wire::Runtime;
 use longshore_wire::deployment::MIN_READY_TIME_MS;
 use std::time::Duration;
 
@@ -57,7 +58,7 @@ pub(crate) fn rows(instance: &Instance) -> Vec<(&'static str, String)> {
 /// the rollout, because the cause is usually their peer.
 pub(crate) async fn rollout_warning(client: &Client, instance: &Instance, elapsed: Duration) -> Option<String> {
     let may_be_blocked = elapsed >= Duration::from_millis(MIN_READY_TIME_MS);
-    if may_be_blocked && instance.runtime.as_deref() == Some("troy") {
+    if may_be_blocked && instance.runtime.as_deref().map(Runtime::from) == Some(Runtime::Troy) {
         tokio::time::sleep(BLOCKAGE_REPORT_DELAY).await;
         // The rollout has ended, so a failed lookup must not fail the command.
         if let Ok(latest) = client.call(instances::SHOW, [&instance.instance]).await {

@@ -13,11 +13,12 @@ use longshore_api::instances::{
 };
 use longshore_api::tasks::{Task, TaskState, Verdict};
 use longshore_api::{Client, topics};
+use longshore_wire::Runtime;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the instance's warnings as pairs of heading and text.
 pub(crate) fn warnings(instance: &Instance) -> Vec<(&'static str, String)> {
-    let runtime = display_text(&instance.runtime);
+    let runtime = display_text(&instance.runtime).into();
     let skipped = instance.skipped.iter().map(|group| ("skipped", describe_skipped(group, &runtime)));
     skipped.chain(version_warning(instance).map(|warning| ("warning", warning))).collect()
 }
@@ -29,7 +30,7 @@ pub(crate) fn print_missing_runtime(instance: &Instance) {
 
 pub(crate) fn describe_missing_runtime(instance: &Instance, verb: &str) -> Option<String> {
     let group = instance.skipped.iter().find(|group| group.reason == SkipReason::NoRuntime)?;
-    let workers = describe_skipped(group, &display_text(&instance.runtime));
+    let workers = describe_skipped(group, &display_text(&instance.runtime).into());
     Some(format!("{}: {verb} {workers}", display_text(&instance.instance)))
 }
 
@@ -48,10 +49,10 @@ pub(crate) async fn missing_topics(client: &Client, instance: &Instance) -> anyh
 }
 
 /// Describes a group of workers on which an instance's tasks are not placed, with the reason.
-fn describe_skipped(group: &SkippedWorkers, runtime: &str) -> String {
+fn describe_skipped(group: &SkippedWorkers, runtime: &Runtime) -> String {
     let reason = match group.reason {
-        SkipReason::NoRuntime if runtime == "troy" => "without the runtime 'troy' (longshore-flow)".to_owned(),
-        SkipReason::NoRuntime if runtime == "compose" => {
+        SkipReason::NoRuntime if *runtime == Runtime::Troy => "without the runtime 'troy' (longshore-flow)".to_owned(),
+        SkipReason::NoRuntime if *runtime == Runtime::Compose => {
             "without the runtime 'compose' (`longshore doctor` there names what is missing; if worker.runtimes lacks the runtime, add it with `longshore node configure`)".to_owned()
         }
         SkipReason::NoRuntime => format!("without the runtime '{runtime}'"),
@@ -254,6 +255,6 @@ mod tests {
     #[test]
     fn long_worker_list_is_abbreviated() {
         let group = SkippedWorkers { reason: SkipReason::NotConnected, count: 40, nodes: vec!["a".into(), "b".into()] };
-        assert_eq!(describe_skipped(&group, "exec"), "40 not connected: a, b and 38 more");
+        assert_eq!(describe_skipped(&group, &Runtime::Exec), "40 not connected: a, b and 38 more");
     }
 }

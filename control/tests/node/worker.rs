@@ -135,7 +135,7 @@ impl TestWorker {
             labels: "core;group=a".parse().unwrap(),
             platform: Default::default(),
             release: "test".to_owned(),
-            runtimes: vec!["exec".to_owned()],
+            runtimes: vec!["exec".into()],
             missing_runtimes: Vec::new(),
             epoch: Epoch(0),
             published: vec![],

@@ -17,9 +17,9 @@ pub(crate) use compose::PackImages;
 pub(crate) use diagnostics::{line_of, suggestion};
 
 use crate::ArchiveError;
-use crate::manifest::{DOCKER, EXEC};
-use crate::troy::{MAIN_TROY, TROY};
-use longshore_wire::app::{COMPOSE_RUNTIME, Flow, RequestEntry, check_name};
+use crate::troy::MAIN_TROY;
+use longshore_wire::Runtime;
+use longshore_wire::app::{Flow, RequestEntry, check_name};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::rights::KeyScope;
 use longshore_wire::settings::TaskSettings;
@@ -41,7 +41,7 @@ const ENTRY_HINT: &str = "for example, use entry = [\"./run.sh\"]";
 #[derive(Default)]
 pub(crate) struct AppToml {
     pub(crate) name: Option<String>,
-    pub(crate) runtime: String,
+    pub(crate) runtime: Runtime,
     /// A command that builds the app's files; may be empty.
     pub(crate) build: Vec<String>,
     /// The files and directories to pack; empty for all.
@@ -60,7 +60,7 @@ pub(crate) struct AppToml {
 }
 
 impl AppToml {
-    pub(crate) fn runtime_of<'a>(&'a self, flow: &'a Flow) -> &'a str {
+    pub(crate) fn runtime_of<'a>(&'a self, flow: &'a Flow) -> &'a Runtime {
         flow.runtime.as_ref().unwrap_or(&self.runtime)
     }
 }
@@ -224,8 +224,8 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
     }
     let runtime = match raw.runtime {
         Some(runtime) => source.runtime(runtime)?,
-        None if raw.flows.is_empty() && raw.requests.is_empty() => implied_runtime(path).to_owned(),
-        None => EXEC.to_owned(),
+        None if raw.flows.is_empty() && raw.requests.is_empty() => implied_runtime(path),
+        None => Runtime::Exec,
     };
     let pack_images = source.pack_images(&runtime, &raw.flows)?;
     let watch = source.watched_paths(&raw.flows)?;
@@ -235,7 +235,7 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
         Ok((name, source.flow(offset, &runtime, flow.into_inner())?))
     });
     let mut flows = flows.collect::<Result<BTreeMap<_, _>, ArchiveError>>()?;
-    if flows.is_empty() && runtime == COMPOSE_RUNTIME {
+    if flows.is_empty() && runtime == Runtime::Compose {
         flows = AppToml::for_compose_file().flows;
     }
     let requests = raw.requests.into_iter().map(|(name, request)| {
@@ -244,7 +244,7 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
         Ok((name, source.request(&runtime, request.into_inner())?))
     });
     let requests = requests.collect::<Result<BTreeMap<_, _>, ArchiveError>>()?;
-    if flows.is_empty() && requests.is_empty() && runtime != TROY {
+    if flows.is_empty() && requests.is_empty() && runtime != Runtime::Troy {
         let reason = "no flow is defined; add a [flows.main] table with an entry".to_owned();
         return Err(ArchiveError::AppToml { file: path.to_owned(), line: 1, reason });
     }
@@ -266,11 +266,11 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<AppToml, ArchiveError> {
 }
 
 /// Returns the runtime of an app whose `app.toml` at `path` declares nothing to run. It is the same as without that file.
-fn implied_runtime(path: &Path) -> &'static str {
+fn implied_runtime(path: &Path) -> Runtime {
     match path.with_file_name("") {
-        dir if dir.join(MAIN_TROY).exists() => TROY,
-        dir if crate::compose::has_default_file(&dir) => COMPOSE_RUNTIME,
-        _ => EXEC,
+        dir if dir.join(MAIN_TROY).exists() => Runtime::Troy,
+        dir if crate::compose::has_default_file(&dir) => Runtime::Compose,
+        _ => Runtime::Exec,
     }
 }
 
@@ -316,14 +316,14 @@ impl Source<'_> {
 
     /// Validates the runtime name. Third-party workers may offer their own runtimes, so only a misspelling of a
     /// built-in name is rejected.
-    fn runtime(&self, raw: Spanned<String>) -> Result<String, ArchiveError> {
+    fn runtime(&self, raw: Spanned<String>) -> Result<Runtime, ArchiveError> {
         let name = raw.get_ref();
         check_name("runtime", name).map_err(|reason| self.error_at(raw.span().start, reason))?;
-        match [EXEC, DOCKER, TROY, COMPOSE_RUNTIME].into_iter().find(|known| strsim::osa_distance(name, known) == 1) {
+        match Runtime::BUILT_IN.into_iter().find(|known| strsim::osa_distance(name, known.name()) == 1) {
             Some(suggestion) => {
                 Err(self.error_at(raw.span().start, format!("unknown runtime '{name}'; did you mean '{suggestion}'?")))
             }
-            None => Ok(raw.into_inner()),
+            None => Ok(raw.into_inner().into()),
         }
     }
 
@@ -338,9 +338,9 @@ impl Source<'_> {
     }
 
     /// Validates a `[requests.NAME]` table and converts it to its manifest entry.
-    fn request(&self, runtime: &str, raw: RawRequest) -> Result<RequestEntry, ArchiveError> {
+    fn request(&self, runtime: &Runtime, raw: RawRequest) -> Result<RequestEntry, ArchiveError> {
         if let Some(entry) = &raw.entry
-            && runtime == DOCKER
+            && *runtime == Runtime::Docker
         {
             let reason = "a request cannot have an entry with runtime \"docker\", where a running task handles it; remove this line";
             return Err(self.error_at(entry.span().start, reason));
@@ -368,33 +368,35 @@ impl Source<'_> {
     }
 
     /// Checks that a flow has the keys that its runtime needs, and none that it would ignore.
-    fn check_runtime_keys(&self, offset: usize, runtime: &str, raw: &RawFlow) -> Result<(), ArchiveError> {
+    fn check_runtime_keys(&self, offset: usize, runtime: &Runtime, raw: &RawFlow) -> Result<(), ArchiveError> {
         let (offset, reason) = match (runtime, &raw.image, &raw.entry, &raw.compose) {
-            (COMPOSE_RUNTIME, ..) => return self.check_compose_keys(raw),
+            (Runtime::Compose, ..) => return self.check_compose_keys(raw),
             (.., Some(files)) => (files.span().start, "`compose` needs runtime = \"compose\"".to_owned()),
-            (DOCKER, None, ..) => {
+            (Runtime::Docker, None, ..) => {
                 let reason = "image is missing; for example, use image = \"nginx:1.27\" or image = \"./image.tar\"";
                 (offset, reason.to_owned())
             }
-            (EXEC, Some(image), ..) => (image.span().start, "`image` needs runtime = \"docker\"".to_owned()),
-            (EXEC, None, None, _) => (offset, format!("entry is missing; {ENTRY_HINT}, or runtime = \"compose\"")),
+            (Runtime::Exec, Some(image), ..) => (image.span().start, "`image` needs runtime = \"docker\"".to_owned()),
+            (Runtime::Exec, None, None, _) => {
+                (offset, format!("entry is missing; {ENTRY_HINT}, or runtime = \"compose\""))
+            }
             _ => return Ok(()),
         };
         Err(self.error_at(offset, reason))
     }
 
     /// Validates and converts a `[flows.NAME]` table that starts at the byte `offset`.
-    fn flow(&self, offset: usize, app_runtime: &str, mut raw: RawFlow) -> Result<Flow, ArchiveError> {
+    fn flow(&self, offset: usize, app_runtime: &Runtime, mut raw: RawFlow) -> Result<Flow, ArchiveError> {
         let own_runtime = raw.runtime.take().map(|runtime| self.runtime(runtime)).transpose()?;
-        let runtime = own_runtime.as_deref().unwrap_or(app_runtime);
+        let runtime = own_runtime.as_ref().unwrap_or(app_runtime);
         self.check_runtime_keys(offset, runtime, &raw)?;
         let (adopt, adopt_accept) = (self.adopt(runtime, &raw)?, self.adopt_accept(&raw)?);
         let permissions = self.permissions(runtime, &raw)?;
         let site_dir = self.site_dir(runtime, &raw)?;
-        let is_compose = runtime == COMPOSE_RUNTIME;
+        let is_compose = *runtime == Runtime::Compose;
         let defaults = match runtime {
-            COMPOSE_RUNTIME => compose::default_settings(),
-            TROY => TaskSettings { ready: Ready::Socket, ..TaskSettings::default() },
+            Runtime::Compose => compose::default_settings(),
+            Runtime::Troy => TaskSettings { ready: Ready::Socket, ..TaskSettings::default() },
             _ => TaskSettings::default(),
         };
         let mut args = BTreeMap::new();

@@ -3,6 +3,7 @@
 use crate::settings_error::SettingsError;
 use crate::{ArchiveError, Limits, link, path, service, template};
 use longshore_wire::Digest;
+use longshore_wire::Runtime;
 use longshore_wire::app::{
     FileEntry, HUGE_FORMAT, LARGE_FORMAT, LINKS_FORMAT, MANIFEST_FORMAT, MANIFEST_NAME, MAX_SMALL_MANIFEST_BYTES,
     Manifest, check_name, is_installed, is_template,
@@ -13,11 +14,6 @@ use longshore_wire::site_dir::SiteDir;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Write;
-
-/// The runtime that runs executables directly.
-pub(crate) const EXEC: &str = "exec";
-/// The runtime whose tasks are containers.
-pub(crate) const DOCKER: &str = "docker";
 
 /// An empty file with this name represents an empty directory, and is not unpacked. Unlike a tar directory entry, it is
 /// valid in format 1.
@@ -80,7 +76,7 @@ pub fn parse(json: &[u8], limits: &Limits) -> Result<Manifest, ArchiveError> {
 /// Validates everything except the index digest.
 pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveError> {
     check_name("app", &manifest.name).map_err(ArchiveError::ManifestInvalid)?;
-    check_name("runtime", &manifest.runtime).map_err(ArchiveError::ManifestInvalid)?;
+    check_name("runtime", manifest.runtime.name()).map_err(ArchiveError::ManifestInvalid)?;
     let files = check_files(&manifest.files, limits)?;
     manifest.files.iter().try_for_each(|file| check_link(file, manifest.format))?;
     if manifest.flows.is_empty() && manifest.requests.is_empty() {
@@ -91,7 +87,7 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
         for topic in &flow.topics {
             longshore_wire::topic::check_name(topic).map_err(ArchiveError::ManifestInvalid)?;
         }
-        check_name("runtime", manifest.runtime_of(flow)).map_err(ArchiveError::ManifestInvalid)?;
+        check_name("runtime", manifest.runtime_of(flow).name()).map_err(ArchiveError::ManifestInvalid)?;
         let invalid = |reason: &str| Err(ArchiveError::ManifestInvalid(format!("flow '{name}' {reason}")));
         let check_source = |source: &String| check_name("instance", source).map_err(SettingsError::Name);
         template::check_names(&flow.settings.env, &flow.settings.files)
@@ -114,13 +110,13 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
         {
             check_executable(format!("the health check of flow '{name}'"), executable, &files)?;
         }
-        match (manifest.runtime_of(flow).as_str(), flow.settings.entry.first(), &flow.settings.image) {
-            (EXEC, None, _) => return invalid("has an empty entry"),
+        match (manifest.runtime_of(flow), flow.settings.entry.first(), &flow.settings.image) {
+            (Runtime::Exec, None, _) => return invalid("has an empty entry"),
             // Templates are evaluated only during packing and on workers.
-            (EXEC, Some(executable), _) if is_template(executable) => {}
-            (EXEC, Some(executable), _) => check_executable(format!("flow '{name}'"), executable, &files)?,
-            (DOCKER, _, None) => return invalid("has no image"),
-            (DOCKER, _, Some(image))
+            (Runtime::Exec, Some(executable), _) if is_template(executable) => {}
+            (Runtime::Exec, Some(executable), _) => check_executable(format!("flow '{name}'"), executable, &files)?,
+            (Runtime::Docker, _, None) => return invalid("has no image"),
+            (Runtime::Docker, _, Some(image))
                 if image.strip_prefix("./").is_some_and(|file| find_file(&files, file).is_none()) =>
             {
                 return Err(ArchiveError::ImageMissing { flow: name.clone(), image: image.clone() });
@@ -130,7 +126,7 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
     }
     for (name, request) in &manifest.requests {
         check_name("request", name).map_err(ArchiveError::ManifestInvalid)?;
-        if manifest.runtime == EXEC
+        if manifest.runtime == Runtime::Exec
             && let Some(executable) = request.entry.first()
         {
             check_executable(format!("request '{name}'"), executable, &files)?;
@@ -182,7 +178,7 @@ fn find_file<'a>(files: &HashMap<&str, &'a FileEntry>, path: &str) -> Option<&'a
 /// Checks templated entries: the file must exist for at least one architecture, and be executable wherever it exists.
 pub(crate) fn check_templated_executables(manifest: &Manifest) -> Result<(), ArchiveError> {
     let files = manifest.files.iter().map(|file| (file.path.as_str(), file)).collect();
-    for (name, flow) in manifest.flows.iter().filter(|(_, flow)| manifest.runtime_of(flow) == EXEC) {
+    for (name, flow) in manifest.flows.iter().filter(|(_, flow)| manifest.runtime_of(flow) == &Runtime::Exec) {
         let Some(source) = flow.settings.entry.first().filter(|executable| is_template(executable)) else { continue };
         let check = |executable: &String| check_executable(format!("flow '{name}'"), executable, &files);
         let mut results: Vec<_> = template::render_per_architecture(source).iter().map(check).collect();

@@ -21,12 +21,13 @@ pub use pulls::{BaseImages, PullRequest};
 
 use crate::app_toml::{self, APP_TOML, AppToml};
 use crate::parts::StoredImage;
-use crate::troy::{self, Libraries, MAIN_TROY, TROY};
+use crate::troy::{self, Libraries, MAIN_TROY};
 use crate::{ArchiveError, Hashing, Limits, layout, link, manifest, template, timetable};
 use collect::Selection;
 use compose::Projects;
 use images::Images;
 use longshore_wire::Digest;
+use longshore_wire::Runtime;
 use longshore_wire::app::{
     FileEntry, HUGE_FORMAT, LARGE_FORMAT, LINKS_FORMAT, MANIFEST_FORMAT, MAX_SMALL_ARCHIVE_BYTES,
     MAX_SMALL_MANIFEST_BYTES, Manifest, check_name,
@@ -226,7 +227,8 @@ pub fn pack_with_progress(
     app.normalize_secrets(&name)?;
     app.resolve_services(&name)?;
     run_build_command(dir, &app.build)?;
-    let has_troy = app.runtime == TROY || app.flows.values().any(|flow| app.runtime_of(flow) == TROY);
+    let has_troy =
+        app.runtime == Runtime::Troy || app.flows.values().any(|flow| app.runtime_of(flow) == &Runtime::Troy);
     let mut warnings = Vec::new();
     let libraries = if has_troy { troy::add_flows(dir, &mut app, &mut warnings)? } else { Libraries::new() };
     app.check_pitfalls()?;
@@ -311,7 +313,7 @@ pub(crate) fn read_app_toml(dir: &Path) -> Result<AppToml, ArchiveError> {
     match longshore_input::read_text(&path) {
         Ok(text) => app_toml::parse(&path, &text.replace("\r\n", "\n")),
         Err(error) if error.kind() == ErrorKind::NotFound && dir.join(MAIN_TROY).exists() => {
-            Ok(AppToml { runtime: TROY.to_owned(), ..AppToml::default() })
+            Ok(AppToml { runtime: Runtime::Troy, ..AppToml::default() })
         }
         Err(error) if error.kind() == ErrorKind::NotFound && crate::compose::has_default_file(dir) => {
             Ok(AppToml::for_compose_file())
@@ -329,7 +331,7 @@ fn check_syntax(dir: &Path, app: &mut AppToml) -> Result<Vec<String>, ArchiveErr
     for (name, flow) in &mut app.flows {
         let invalid = |reason| ArchiveError::ManifestInvalid(format!("flow '{name}': {reason}"));
         template::check_names(&flow.settings.env, &flow.settings.files).map_err(invalid)?;
-        let is_exec = flow.runtime.as_ref().unwrap_or(&app.runtime) == manifest::EXEC;
+        let is_exec = *flow.runtime.as_ref().unwrap_or(&app.runtime) == Runtime::Exec;
         let executable = if is_exec { flow.settings.entry.first().map(String::as_str) } else { None };
         let probe = flow.settings.health.as_ref().map(|health| &health.probe);
         let templates = template::Templates {

@@ -2,6 +2,7 @@
 
 use crate::ArchiveError;
 use crate::app_toml::{APP_TOML, AppToml};
+use longshore_wire::Runtime;
 use longshore_wire::task::{Ready, StopSignal};
 use serde::Deserialize;
 use serde_json::Value;
@@ -10,8 +11,6 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// The name of the runtime that runs Troy flows.
-pub(crate) const TROY: &str = "troy";
 pub(crate) const MAIN_TROY: &str = "main.troy";
 /// The name of the executable that parses and runs Troy flows.
 const FLOW_BINARY: &str = "longshore-flow";
@@ -37,7 +36,7 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml, warnings: &mut Vec<String
     let failed = |reason| ArchiveError::Troy { file: file.clone(), reason };
     let Description { flows, libraries, mut topics } = describe(&file)?;
     for (name, flow) in &app.flows {
-        if app.runtime_of(flow) != TROY {
+        if app.runtime_of(flow) != &Runtime::Troy {
             if flows.contains_key(name) {
                 return Err(failed(format!("flow '{name}' is defined in the Troy file, but has another runtime")));
             }
@@ -63,7 +62,7 @@ pub(crate) fn add_flows(dir: &Path, app: &mut AppToml, warnings: &mut Vec<String
     for (name, args) in flows {
         let connector_topics = topics.remove(&name).unwrap_or_default();
         let flow = app.flows.entry(name).or_default();
-        flow.runtime = (app.runtime != TROY).then(|| TROY.to_owned());
+        flow.runtime = (app.runtime != Runtime::Troy).then_some(Runtime::Troy);
         flow.topics.extend(connector_topics);
         flow.args = args;
         flow.settings.ready = Ready::Socket;

@@ -4,9 +4,9 @@
 //! is counted needlessly costs a restart, whereas one that is missed leaves old code running, so doubtful files count.
 
 use crate::link;
-use crate::manifest::{self, EXEC};
-use crate::troy::TROY;
+use crate::manifest::{self};
 use longshore_wire::Digest;
+use longshore_wire::Runtime;
 use longshore_wire::app::{FileEntry, Flow, Manifest, is_template};
 use longshore_wire::health::Probe;
 use longshore_wire::settings::TaskSettings;
@@ -56,7 +56,7 @@ pub(crate) fn parse_path(text: &str) -> Result<String, PathError> {
 /// by path. Fails if a watched path is not among them.
 pub(crate) fn digest(
     files: &[FileEntry],
-    runtime: &str,
+    runtime: &Runtime,
     settings: &TaskSettings,
     watched: &[String],
 ) -> Result<Digest, PathError> {
@@ -74,7 +74,7 @@ pub(crate) fn digest(
         dependencies.add_word(word);
     }
     if let Some(executable) = settings.entry.first()
-        && runtime == EXEC
+        && *runtime == Runtime::Exec
     {
         dependencies.add_template_results(executable);
         // A template without a literal directory may select any executable of the app.
@@ -90,7 +90,7 @@ pub(crate) fn digest(
             dependencies.add_template_results(word);
         }
     }
-    if runtime == TROY {
+    if *runtime == Runtime::Troy {
         for file in files.iter().filter(|file| TROY_EXTENSIONS.iter().any(|extension| file.path.ends_with(extension))) {
             dependencies.add(&file.path);
         }

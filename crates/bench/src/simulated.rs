@@ -308,7 +308,7 @@ impl Worker {
             labels: self.labels.clone(),
             platform: Default::default(),
             release: RELEASE.to_owned(),
-            runtimes: vec!["exec".to_owned()],
+            runtimes: vec!["exec".into()],
             missing_runtimes: Vec::new(),
             epoch: Epoch(0),
             published: Vec::new(),

@@ -4,7 +4,7 @@ use crate::scan::Inputs;
 use longshore_api::instances::{Convergence, Unsettled, UnsettledReason as Reason};
 use longshore_state::placement::UnplacedCause;
 use longshore_state::{DesiredInstanceState, Distribution, Instance, RolloutState, SkipReason, Task, TaskView};
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::condition::{Activity, Condition};
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::{NodeState, TaskState};
@@ -145,7 +145,7 @@ fn is_failing_now(inputs: &Inputs, task: &Task, shown: TaskState) -> bool {
         TaskState::Running => {
             let runtime =
                 inputs.state.flows().instances().get(&task.instance).and_then(|it| inputs.state.runtime_of(it));
-            runtime.is_some_and(|runtime| runtime == COMPOSE_RUNTIME)
+            runtime.is_some_and(|runtime| *runtime == Runtime::Compose)
         }
         // A service that is not restarted keeps its project from ever becoming ready.
         TaskState::Starting => {

@@ -1,5 +1,6 @@
 //! The manifest of an archive, `app.json`.
 
+use crate::Runtime;
 use crate::data::{DataPolicy, is_default};
 use crate::resources::Resources;
 use crate::rights::TopicRight;
@@ -23,8 +24,6 @@ pub const MAX_SMALL_ARCHIVE_BYTES: u64 = 1 << 30;
 pub const MAX_SMALL_MANIFEST_BYTES: u64 = 1 << 20;
 /// Name of the manifest inside an archive; always the first entry.
 pub const MANIFEST_NAME: &str = "app.json";
-/// The runtime whose tasks are Docker Compose projects.
-pub const COMPOSE_RUNTIME: &str = "compose";
 
 /// The manifest of an archive.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -37,7 +36,7 @@ pub struct Manifest {
     /// SHA-256 over the files index (path, size, mode and hash of every file, in order).
     pub sha256: Digest,
     /// The runtime of the flows that name none: `exec`, or another runtime that a worker offers.
-    pub runtime: String,
+    pub runtime: Runtime,
     /// The flows that can be started.
     pub flows: BTreeMap<String, Flow>,
     /// The requests that the app declares. Running tasks may also handle undeclared requests.
@@ -49,7 +48,7 @@ pub struct Manifest {
 
 impl Manifest {
     /// Returns the runtime of one of the app's flows.
-    pub fn runtime_of<'a>(&'a self, flow: &'a Flow) -> &'a String {
+    pub fn runtime_of<'a>(&'a self, flow: &'a Flow) -> &'a Runtime {
         flow.runtime.as_ref().unwrap_or(&self.runtime)
     }
 
@@ -73,7 +72,8 @@ impl Manifest {
         let is_packed = |executable: &str| files.iter().any(|file| file.path == executable.trim_start_matches("./"));
         let is_outside_archive =
             |executable: &String| is_installed(executable) || (is_template(executable) && !is_packed(executable));
-        let has_outside_entry = runtime == "exec" && entries.filter_map(|entry| entry.first()).any(is_outside_archive);
+        let has_outside_entry =
+            *runtime == Runtime::Exec && entries.filter_map(|entry| entry.first()).any(is_outside_archive);
         let requests = requests.values().map(|RequestEntry { entry: _, timeout_ms: _ }| level::FLEET);
         let files = files.iter().map(
             |FileEntry { path: _, size: _, sha256: _, executable: _, link }| {
@@ -106,7 +106,7 @@ pub struct Flow {
     /// What each task reserves of its machine. Only placement reads it, so it is no task setting.
     pub reserve: Resources,
     /// Overrides [`Manifest::runtime`]. A Compose flow always sets it, so that its app needs [`level::COMPOSE`].
-    pub runtime: Option<String>,
+    pub runtime: Option<Runtime>,
 }
 
 impl Flow {

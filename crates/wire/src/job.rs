@@ -8,6 +8,7 @@
 //! retains a part until the next one is requested, so a reply lost with its session can be fetched again without
 //! running the job twice.
 
+use crate::Runtime;
 use crate::file::FileContent;
 use crate::{Digest, Failure, RequestId, TaskId};
 use serde::{Deserialize, Serialize};
@@ -123,7 +124,7 @@ pub struct AppRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<u64>,
     /// The app's runtime, such as `exec`.
-    pub runtime: String,
+    pub runtime: Runtime,
     /// The name of the request.
     pub name: String,
     /// The command line that handles the request, relative to the unpacked archive; empty if a running task handles it.

@@ -40,6 +40,7 @@ pub mod outbox;
 pub mod peer;
 pub mod resources;
 pub mod rights;
+pub mod runtime;
 pub mod schedule;
 pub mod secret;
 pub mod service;
@@ -61,6 +62,7 @@ pub use failure::{Code, Failure, Outcome};
 pub use ids::{ClusterId, Digest, Epoch, Generation, NodeId, RequestId, SLOTS, ShortId, Slot, TaskId};
 pub use labels::Labels;
 pub use note::{StatusMessage, shell_word, shorten};
+pub use runtime::Runtime;
 pub use uri::{ClusterUri, Endpoint, Transport};
 
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,6 @@
 //! The settings that a flow declares and its tasks inherit unchanged: their fields, feature levels and encodings.
 
+use crate::Runtime;
 use crate::app::Flow;
 use crate::data::{DataPolicy, DataSpec, is_default};
 use crate::health::HealthCheck;
@@ -277,7 +278,7 @@ impl_flat_serde! {
             #[serde(default, skip_serializing_if = "is_default")]
             reserve: Resources,
             #[serde(default, skip_serializing_if = "Option::is_none")]
-            runtime: Option<String>,
+            runtime: Option<Runtime>,
         }
         settings {
             #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -318,7 +319,7 @@ impl_flat_serde! {
             version: u32,
             digest: Digest,
             flow: String,
-            runtime: String,
+            runtime: Runtime,
         }
         settings {
             entry: Vec<String>,

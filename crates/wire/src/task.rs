@@ -1,5 +1,6 @@
 //! Worker states, task specifications and task states.
 
+use crate::Runtime;
 use crate::app::{is_installed, is_template};
 use crate::codec::deserialize_known_variant;
 use crate::data::{DataSpec, is_default};
@@ -260,7 +261,7 @@ pub struct TaskSpec {
     /// The name of the app's flow that the task runs.
     pub flow: String,
     /// The runtime that runs the task, such as `exec` or `docker`.
-    pub runtime: String,
+    pub runtime: Runtime,
     /// The settings inherited from the flow.
     pub settings: TaskSettings,
     /// All arguments, with the defaults filled in.
@@ -301,7 +302,7 @@ impl TaskSpec {
             version: 0,
             digest,
             flow: String::new(),
-            runtime: String::new(),
+            runtime: Runtime::from(""),
             settings: TaskSettings::default(),
             args: BTreeMap::new(),
             run_request: 0,
@@ -392,7 +393,7 @@ impl TaskSpec {
             (topic.is_some(), level::TOPICS),
             (!secrets.is_empty(), level::TASK_CONFIG),
             (secrets.keys().any(|name| secret::is_of_other_app(name)), level::SAFE_CHANGES),
-            (runtime == "exec" && settings.entry.first().is_some_and(is_outside_archive), level::TASK_CONFIG),
+            (*runtime == Runtime::Exec && settings.entry.first().is_some_and(is_outside_archive), level::TASK_CONFIG),
         ]))
     }
 }

@@ -1,5 +1,6 @@
 //! Messages between a worker and a control node after authentication. [`crate::class`] lists when each is sent.
 
+use crate::Runtime;
 use crate::delivery::EventLosses;
 use crate::deployment::Deployment;
 use crate::kv::{KvRequest, WriteId};
@@ -25,10 +26,10 @@ pub struct Attach {
     #[serde(default = "crate::level::unreported")]
     pub level: u32,
     /// The names of the task runtimes that the worker can run.
-    pub runtimes: Vec<String>,
+    pub runtimes: Vec<Runtime>,
     /// The allowed runtimes that the machine lacks. One that is in `runtimes` too keeps its tasks without a lease.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub missing_runtimes: Vec<String>,
+    pub missing_runtimes: Vec<Runtime>,
     /// The lowest owner epoch that the worker accepts: the highest it has obeyed, plus one while its owner is
     /// partitioned.
     pub epoch: Epoch,

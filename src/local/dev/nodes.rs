@@ -16,7 +16,7 @@ use longshore_transport::{
     make_verifier,
 };
 use longshore_upgrade::Upgrader;
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::credential::MIN_ITERATIONS;
 use longshore_wire::uri::{DEFAULT_WS_PATH, TlsVerify};
 use longshore_wire::{ClusterUri, Labels, Role, Transport};
@@ -254,7 +254,7 @@ impl DevConfig {
             dial: dial_options()?,
             users: Vec::new(),
             // Allowing Compose and any command is safe, because the worker runs on the operator's own machine.
-            runtimes: [longshore_config::Worker::default().runtimes, vec![COMPOSE_RUNTIME.to_owned()]].concat(),
+            runtimes: [longshore_config::Worker::default().runtimes, vec![Runtime::Compose]].concat(),
             exec: vec!["any".to_owned()],
             shell: true,
             forward: vec![22],

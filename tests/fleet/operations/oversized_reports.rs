@@ -51,7 +51,7 @@ async fn attach(session: &Session, name: &str, release: String, archives: Vec<Di
         labels: Default::default(),
         platform: Default::default(),
         release,
-        runtimes: vec!["exec".to_owned()],
+        runtimes: vec!["exec".into()],
         missing_runtimes: Vec::new(),
         epoch: Epoch(0),
         published: Vec::new(),

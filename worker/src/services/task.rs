@@ -7,8 +7,8 @@ use super::upstream::{self, Caller, CurrentCaller};
 use super::usage::lock;
 use super::{LocalProvider, RunCgroup, Services, socket_owner};
 use longshore_http::Routes;
+use longshore_wire::Runtime;
 use longshore_wire::TaskId;
-use longshore_wire::app::COMPOSE_RUNTIME;
 use longshore_wire::service::full_name;
 use longshore_wire::task::TaskSpec;
 use serde::{Deserialize, Serialize};
@@ -243,7 +243,7 @@ impl TaskServices {
     ) {
         self.served.clone_from(&endpoints.serves);
         let exited = CancellationToken::new();
-        let _exit_on_drop = (spec.runtime != COMPOSE_RUNTIME).then(|| exited.clone().drop_guard());
+        let _exit_on_drop = (spec.runtime != Runtime::Compose).then(|| exited.clone().drop_guard());
         self.run = Some(ActiveRun { uid, endpoints, _exit_on_drop });
         let uses = spec.settings.uses.clone();
         for (name, upstream) in &uses {

@@ -17,7 +17,7 @@ use exec::set_entry;
 use longshore_archive::compose::Compose;
 use longshore_upgrade::Upgrader;
 use longshore_wire::Digest;
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::task::TaskSpec;
 use offer::{Offer, RuntimeUse, STARTUP_GRACE_PERIOD};
 use plan::{PauseMode, RunPlan};
@@ -29,8 +29,6 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-/// The values that `worker.runtimes` can list.
-pub const RUNTIME_NAMES: [&str; 4] = ["exec", "troy", "docker", COMPOSE_RUNTIME];
 /// How often to check whether a missing runtime has become available.
 const DETECT_INTERVAL: Duration = Duration::from_secs(3);
 /// Running Compose costs CPU time, so a Compose that was found is checked only once in this many intervals.
@@ -39,7 +37,7 @@ const NO_TROY_BINARY: &str = "longshore-flow is not installed";
 
 /// A runtime that is available on this machine.
 #[derive(Debug, Clone)]
-enum Runtime {
+enum Detected {
     /// Runs an executable directly.
     Exec,
     /// Runs the archive's Troy code with `longshore-flow`, whose path is resolved for each task because an upgrade can
@@ -55,10 +53,10 @@ enum Runtime {
 /// The runtimes that this worker offers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Runtimes {
-    /// The runtimes that `worker.runtimes` allows, by name. Each cell is set once its runtime has been detected.
-    allowed: Arc<[(String, OnceLock<Runtime>)]>,
-    /// What each runtime that has not been detected, or has gone since, lacks, by name.
-    missing: Arc<Mutex<BTreeMap<String, String>>>,
+    /// The runtimes that `worker.runtimes` allows, in its order. Each cell is set once its runtime has been detected.
+    allowed: Arc<[(Runtime, OnceLock<Detected>)]>,
+    /// What each runtime that has not been detected, or has gone since, lacks.
+    missing: Arc<Mutex<BTreeMap<Runtime, String>>>,
     /// This binary's path, read at startup because the kernel marks it as deleted once the file is replaced.
     binary: Option<PathBuf>,
     /// Locates the `longshore-flow` binary for the Troy runtime.
@@ -72,9 +70,9 @@ pub(crate) struct Runtimes {
 
 impl Runtimes {
     /// Detects which of the allowed runtimes this machine has.
-    pub(crate) fn detect(allowed: &[String], upgrades: Upgrader) -> Self {
-        for name in allowed.iter().filter(|name| !RUNTIME_NAMES.contains(&name.as_str())) {
-            tracing::warn!(name, "worker.runtimes names a runtime that does not exist");
+    pub(crate) fn detect(allowed: &[Runtime], upgrades: Upgrader) -> Self {
+        for name in allowed.iter().filter(|name| matches!(name, Runtime::Other(_))) {
+            tracing::warn!(%name, "worker.runtimes names a runtime that does not exist");
         }
         let allowed = allowed.iter().map(|name| (name.clone(), OnceLock::new())).collect();
         let runtimes = Self {
@@ -93,8 +91,8 @@ impl Runtimes {
     }
 
     /// Returns the names of the runtimes that this worker offers.
-    pub(crate) fn names(&self) -> Vec<String> {
-        self.offered.borrow().runtimes.clone()
+    pub(crate) fn names(&self) -> String {
+        Runtime::join(&self.offered.borrow().runtimes, ", ")
     }
 
     /// Subscribes to what this worker offers to the cluster.
@@ -114,14 +112,14 @@ impl Runtimes {
                 let runtimes = self.clone();
                 let detect = move || {
                     runtimes.detect_missing();
-                    if round == 0 || runtimes.wait_reason(COMPOSE_RUNTIME).is_some() {
+                    if round == 0 || runtimes.wait_reason(&Runtime::Compose).is_some() {
                         runtimes.recheck_compose();
                     }
                 };
                 let _ = longshore_spawn::spawn_blocking(detect).await;
                 if self.offer() {
-                    let missing = self.offered.borrow().missing.join(",");
-                    tracing::info!(runtimes = self.names().join(","), missing, "available runtimes changed");
+                    let missing = Runtime::join(&self.offered.borrow().missing, ", ");
+                    tracing::info!(runtimes = self.names(), missing, "available runtimes changed");
                 }
                 if is_awaited {
                     wakeup.notify_one();
@@ -132,7 +130,7 @@ impl Runtimes {
 
     /// Says what an allowed runtime lacks. Its tasks wait then, since failed starts would look like a crash loop, which
     /// ends a trial and ignores the window.
-    pub(super) fn wait_reason(&self, name: &str) -> Option<String> {
+    pub(super) fn wait_reason(&self, name: &Runtime) -> Option<String> {
         match self.get(name) {
             Err(error @ SpawnError::RuntimeUnavailable(..)) => Some(error.to_string()),
             _ => None,
@@ -140,7 +138,7 @@ impl Runtimes {
     }
 
     /// Waits for a runtime that may still be starting with the machine.
-    pub(super) async fn wait_for(&self, name: &str) {
+    pub(super) async fn wait_for(&self, name: &Runtime) {
         while self.wait_reason(name).is_some() && self.started_at.elapsed() < STARTUP_GRACE_PERIOD {
             sleep(DETECT_INTERVAL).await;
         }
@@ -157,8 +155,8 @@ impl Runtimes {
                 Err(cause) => {
                     let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
                     // The other runtimes are allowed by default, and most machines lack some.
-                    if missing.get(name) != Some(&cause) && name == COMPOSE_RUNTIME {
-                        tracing::warn!(runtime = name, cause, "an allowed runtime is not available");
+                    if missing.get(name) != Some(&cause) && *name == Runtime::Compose {
+                        tracing::warn!(runtime = %name, cause, "an allowed runtime is not available");
                     }
                     missing.insert(name.clone(), cause);
                 }
@@ -168,33 +166,35 @@ impl Runtimes {
 
     /// Notices that Compose has been uninstalled or has returned, which running projects do not show. Blocks.
     fn recheck_compose(&self) {
-        let was_found = self.allowed.iter().any(|(name, slot)| name == COMPOSE_RUNTIME && slot.get().is_some());
-        let is_needed = self.in_use.borrow().names().any(|name| name == COMPOSE_RUNTIME);
-        if was_found && (is_needed || self.get(COMPOSE_RUNTIME).is_err()) {
+        let was_found = self.allowed.iter().any(|(name, slot)| *name == Runtime::Compose && slot.get().is_some());
+        let is_needed = self.in_use.borrow().names().any(|name| *name == Runtime::Compose);
+        if was_found && (is_needed || self.get(&Runtime::Compose).is_err()) {
             let found = Compose::find();
             let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
-            missing.remove(COMPOSE_RUNTIME);
-            missing.extend(found.err().map(|cause| (COMPOSE_RUNTIME.to_owned(), cause.to_string())));
+            missing.remove(&Runtime::Compose);
+            missing.extend(found.err().map(|cause| (Runtime::Compose, cause.to_string())));
         }
     }
 
     /// Returns a runtime, or what it lacks. Blocks.
-    fn find(&self, name: &str) -> Result<Runtime, String> {
+    fn find(&self, name: &Runtime) -> Result<Detected, String> {
         let binary = || self.binary.clone().ok_or("the worker cannot find its own binary");
         match name {
-            "exec" => Ok(Runtime::Exec),
-            "troy" => self.upgrades.troy_runtime().map(|_| Runtime::Troy).ok_or_else(|| NO_TROY_BINARY.to_owned()),
-            "docker" => Ok(Runtime::Docker(Engine::detect()?, binary()?)),
-            COMPOSE_RUNTIME => {
-                Ok(Runtime::Compose(Engine::detect()?, Compose::find().map_err(|error| error.to_string())?))
+            Runtime::Exec => Ok(Detected::Exec),
+            Runtime::Troy => {
+                self.upgrades.troy_runtime().map(|_| Detected::Troy).ok_or_else(|| NO_TROY_BINARY.to_owned())
             }
-            _ => Err("there is no such runtime".to_owned()),
+            Runtime::Docker => Ok(Detected::Docker(Engine::detect()?, binary()?)),
+            Runtime::Compose => {
+                Ok(Detected::Compose(Engine::detect()?, Compose::find().map_err(|error| error.to_string())?))
+            }
+            Runtime::Other(_) => Err("there is no such runtime".to_owned()),
         }
     }
 
     /// Publishes the current offer. Returns whether it has changed.
     fn offer(&self) -> bool {
-        let allowed = self.allowed.iter().map(|(name, _)| (name.as_str(), self.get(name).is_ok()));
+        let allowed = self.allowed.iter().map(|(name, _)| (name, self.get(name).is_ok()));
         let offer = Offer::new(allowed, &self.in_use.borrow(), self.started_at.elapsed());
         self.offered.send_if_modified(|current| std::mem::replace(current, offer) != *current)
     }
@@ -202,10 +202,10 @@ impl Runtimes {
     /// Adds the runtime-specific settings, such as the executable or container, to a task's plan.
     pub(super) fn complete_plan(&self, spec: &TaskSpec, plan: &mut RunPlan) -> Result<(), SpawnError> {
         match self.get(&spec.runtime)? {
-            Runtime::Exec => set_entry(&mut plan.launch, &spec.settings.entry)?,
-            Runtime::Docker(engine, binary) => Container::add_to_plan(engine, binary, spec, plan),
-            Runtime::Compose(engine, compose) => Project::add_to_plan(engine, compose, spec, plan)?,
-            Runtime::Troy => {
+            Detected::Exec => set_entry(&mut plan.launch, &spec.settings.entry)?,
+            Detected::Docker(engine, binary) => Container::add_to_plan(engine, binary, spec, plan),
+            Detected::Compose(engine, compose) => Project::add_to_plan(engine, compose, spec, plan)?,
+            Detected::Troy => {
                 let program = self
                     .upgrades
                     .troy_runtime()
@@ -221,7 +221,7 @@ impl Runtimes {
     /// Returns the address at which a task reaches this machine, unless that is the loopback address. Blocks.
     pub(super) fn gateway(&self, spec: &TaskSpec) -> Result<Option<IpAddr>, SpawnError> {
         match self.get(&spec.runtime)? {
-            Runtime::Compose(engine, ..) => engine.gateway_blocking().map(Some).map_err(SpawnError::Service),
+            Detected::Compose(engine, ..) => engine.gateway_blocking().map(Some).map_err(SpawnError::Service),
             _ => Ok(None),
         }
     }
@@ -233,18 +233,18 @@ impl Runtimes {
 
     fn engine(&self) -> Option<&Engine> {
         self.allowed.iter().find_map(|(_, slot)| match slot.get()? {
-            Runtime::Docker(engine, _) | Runtime::Compose(engine, ..) => Some(engine),
-            Runtime::Exec | Runtime::Troy => None,
+            Detected::Docker(engine, _) | Detected::Compose(engine, ..) => Some(engine),
+            Detected::Exec | Detected::Troy => None,
         })
     }
 
     /// Whether `worker.runtimes` allows Compose, and so anything that root can do.
     pub(super) fn allows_compose(&self) -> bool {
-        self.allowed.iter().any(|(name, _)| name == COMPOSE_RUNTIME)
+        self.allowed.iter().any(|(name, _)| *name == Runtime::Compose)
     }
 
     pub(super) fn compose_engine(&self) -> Option<&Engine> {
-        if let Ok(Runtime::Compose(engine, _)) = self.get(COMPOSE_RUNTIME) { Some(engine) } else { None }
+        if let Ok(Detected::Compose(engine, _)) = self.get(&Runtime::Compose) { Some(engine) } else { None }
     }
 
     /// Removes unused resources that runtimes store outside the data directory: containers and images. Besides those
@@ -261,12 +261,12 @@ impl Runtimes {
 
     /// Fails unless the `exec` runtime is allowed on this worker.
     pub(super) fn check_exec(&self) -> Result<(), SpawnError> {
-        self.get("exec").map(drop)
+        self.get(&Runtime::Exec).map(drop)
     }
 
-    fn get(&self, name: &str) -> Result<&Runtime, SpawnError> {
+    fn get(&self, name: &Runtime) -> Result<&Detected, SpawnError> {
         let found = self.allowed.iter().find(|(allowed, _)| allowed == name).map(|(_, slot)| slot);
-        let slot = found.ok_or_else(|| SpawnError::UnknownRuntime(name.to_owned(), self.names().join(", ")))?;
+        let slot = found.ok_or_else(|| SpawnError::UnknownRuntime(name.to_owned(), self.names()))?;
         let cause = self.missing.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
         let runtime = slot.get().filter(|_| cause.is_none());
         runtime.ok_or_else(|| SpawnError::RuntimeUnavailable(name.to_owned(), cause.unwrap_or_default()))

@@ -13,6 +13,7 @@ use longshore_api::instances::WhenLost;
 use longshore_api::{Client, apps};
 use longshore_archive::{Limits, PackOptions, PullRequest, toml_to_json};
 use longshore_state::PlacementSpec;
+use longshore_wire::Runtime;
 use longshore_wire::app::{self, Manifest};
 use longshore_wire::data::DataPolicy;
 use longshore_wire::version::VersionDetails;
@@ -70,7 +71,7 @@ impl Apps {
             let declared = find_declared_flow(file, flow, &apps.archives[archive].manifest)?.clone();
             let args = resolve_args(file, flow, &declared)?;
             let when_lost = resolve_when_lost(file, flow, &declared)?;
-            if when_lost == WhenLost::Replace && declared.runtime.as_deref() == Some(app::COMPOSE_RUNTIME) {
+            if when_lost == WhenLost::Replace && declared.runtime == Some(Runtime::Compose) {
                 let message = "a Compose project cannot fail over to another worker; remove when_lost";
                 let span = flow.when_lost.as_ref().map_or(flow.on.span(), toml::Spanned::span);
                 return Err(file.error_at(span.start, message).into());
@@ -100,7 +101,7 @@ impl Apps {
             manifest
                 .flows
                 .values()
-                .any(|it| it.settings.image.is_some() || manifest.runtime_of(it) == app::COMPOSE_RUNTIME)
+                .any(|it| it.settings.image.is_some() || manifest.runtime_of(it) == &Runtime::Compose)
         };
         let file = self.archives.iter().filter(has_images).find(|archive| !archive.content.source.is_dir());
         let unknown = match pull {
@@ -256,9 +257,7 @@ fn resolve_when_lost(file: &ApplyFile, flow: &Flow, declared: &app::Flow) -> Res
             "when_lost must be \"wait\": tasks on all workers, or with data = \"pinned\", cannot move",
         )),
         Some(raw_value) if *raw_value.get_ref() != WhenLost::Auto => Ok(*raw_value.get_ref()),
-        _ if cannot_move || flow.per.is_some() || declared.runtime.as_deref() == Some(app::COMPOSE_RUNTIME) => {
-            Ok(WhenLost::Wait)
-        }
+        _ if cannot_move || flow.per.is_some() || declared.runtime == Some(Runtime::Compose) => Ok(WhenLost::Wait),
         _ => Ok(WhenLost::Replace),
     }
 }

@@ -34,7 +34,7 @@ pub(crate) fn details(app: &App) -> Option<api::AppDetails> {
         sha256: digest.to_string(),
         size,
         flows: manifest.flows.iter().map(|(name, definition)| (name.clone(), flow(definition.clone()))).collect(),
-        runtime: manifest.runtime.clone(),
+        runtime: manifest.runtime.to_string(),
         requests: manifest.requests.clone().into_iter().map(request).collect(),
         files: Vec::new(),
         files_error: None,
@@ -113,7 +113,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
     };
     let rights = topic_rights.into_iter().map(|(topic, it)| (topic, it.iter().map(ToString::to_string).collect()));
     api::Flow {
-        runtime,
+        runtime: runtime.as_ref().map(ToString::to_string),
         compose,
         data_from,
         adopt,

@@ -95,7 +95,7 @@ pub(crate) fn brief(state: &State, instance: &Instance) -> api::Instance {
         reason_code: unplaced.as_ref().map(|unplaced| enums::pending_reason(unplaced.cause)),
         pending_groups: pending_groups(unplaced.iter().flat_map(|unplaced| &unplaced.groups)),
         reason: unplaced.map(|unplaced| unplaced.reason),
-        runtime: state.runtime_of(instance).cloned(),
+        runtime: state.runtime_of(instance).map(ToString::to_string),
         skipped: state.skipped_workers(instance).into_iter().map(|(reason, nodes)| skipped(reason, &nodes)).collect(),
         version_warning: state.flows().apps().version_warning(instance).map(enums::version_warning),
         wanted: enums::instance_state(instance.desired_state),

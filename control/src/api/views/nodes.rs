@@ -88,7 +88,7 @@ impl Context {
             clone: clone.map(|clone| CloneAlarm { boot: clone.boot.to_string(), address: clone.remote.clone() }),
             rtt_ms: rtt,
             tasks: state.flows().tasks().on(node.id).filter(|task| !task.is_done()).count(),
-            runtimes: node.runtimes.to_vec(),
+            runtimes: node.runtimes.iter().map(ToString::to_string).collect(),
             version: node.version().to_owned(),
             build: node.build().map(str::to_owned),
             feature_level: Some(if node.is_control() { node.level } else { node.supported_level() }),

@@ -2,8 +2,9 @@
 
 use super::{AppToml, RawFlow, Source};
 use crate::ArchiveError;
+use longshore_wire::Runtime;
 use longshore_wire::adoption::{ACCEPT_ALL, check_project_name};
-use longshore_wire::app::{COMPOSE_RUNTIME, Flow};
+use longshore_wire::app::Flow;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::settings::{FilePermissions, TaskSettings};
 use longshore_wire::site_dir::SiteDir;
@@ -63,7 +64,7 @@ pub(super) fn default_settings() -> TaskSettings {
 impl AppToml {
     /// Describes a directory that has only a Compose file.
     pub(crate) fn for_compose_file() -> Self {
-        let runtime = COMPOSE_RUNTIME.to_owned();
+        let runtime = Runtime::Compose;
         let flow = Flow { settings: default_settings(), runtime: Some(runtime.clone()), ..Flow::default() };
         Self { runtime, flows: [("main".to_owned(), flow)].into(), ..Self::default() }
     }
@@ -92,10 +93,10 @@ impl Source<'_> {
     }
 
     /// Validates a flow's `adopt`. A template is checked later, with the others.
-    pub(super) fn adopt(&self, runtime: &str, raw: &RawFlow) -> Result<Option<String>, ArchiveError> {
+    pub(super) fn adopt(&self, runtime: &Runtime, raw: &RawFlow) -> Result<Option<String>, ArchiveError> {
         let Some(adopt) = &raw.adopt else { return Ok(None) };
         let name = adopt.get_ref();
-        let checked = if runtime != COMPOSE_RUNTIME {
+        let checked = if *runtime != Runtime::Compose {
             Err("`adopt` needs runtime = \"compose\"".to_owned())
         } else if raw.schedule.is_some() {
             Err("a scheduled flow cannot adopt a project".to_owned())
@@ -109,10 +110,10 @@ impl Source<'_> {
         checked.map(|()| Some(name.clone())).map_err(|reason| self.error_at(adopt.span().start, reason))
     }
 
-    pub(super) fn site_dir(&self, runtime: &str, raw: &RawFlow) -> Result<Option<String>, ArchiveError> {
+    pub(super) fn site_dir(&self, runtime: &Runtime, raw: &RawFlow) -> Result<Option<String>, ArchiveError> {
         let Some(template) = &raw.site_dir else { return Ok(None) };
         let error = |reason: String| self.error_at(template.span().start, reason);
-        if runtime != COMPOSE_RUNTIME {
+        if *runtime != Runtime::Compose {
             let advice = "another program can read its site's directory itself";
             return Err(error(format!("`site_dir` needs runtime = \"compose\"; {advice}")));
         }
@@ -136,14 +137,16 @@ impl Source<'_> {
     /// Parses `pack_images` of each flow that has it. Packing checks the names.
     pub(super) fn pack_images(
         &self,
-        app_runtime: &str,
+        app_runtime: &Runtime,
         flows: &BTreeMap<String, Spanned<RawFlow>>,
     ) -> Result<BTreeMap<String, PackImages>, ArchiveError> {
         let mut selected = BTreeMap::new();
         for (name, flow) in flows {
             let RawFlow { pack_images: Some(raw), runtime, .. } = flow.get_ref() else { continue };
             let error = |reason: &str| self.error_at(raw.span().start, reason);
-            if runtime.as_ref().map_or(app_runtime, |runtime| runtime.get_ref()) != COMPOSE_RUNTIME {
+            if runtime.as_ref().map_or_else(|| app_runtime.clone(), |own| own.get_ref().as_str().into())
+                != Runtime::Compose
+            {
                 return Err(error("`pack_images` needs runtime = \"compose\""));
             }
             let invalid = |_| error("`pack_images` is true, or a list of services such as [\"web\"]");
@@ -155,12 +158,12 @@ impl Source<'_> {
     /// Parses a flow's `permissions`. Packing checks that the project mounts each file.
     pub(super) fn permissions(
         &self,
-        runtime: &str,
+        runtime: &Runtime,
         raw: &RawFlow,
     ) -> Result<BTreeMap<String, FilePermissions>, ArchiveError> {
         let parse = |(path, permissions): (&Spanned<String>, &RawPermissions)| {
             let invalid = |reason| self.error_at(path.span().start, reason);
-            if runtime != COMPOSE_RUNTIME {
+            if *runtime != Runtime::Compose {
                 return Err(invalid("`permissions` needs runtime = \"compose\"".to_owned()));
             }
             Ok((self.archive_path(path)?, permissions.parse(&invalid)?))

@@ -2,7 +2,8 @@
 
 use super::AppToml;
 use crate::ArchiveError;
-use longshore_wire::app::{COMPOSE_RUNTIME, Flow, check_name};
+use longshore_wire::Runtime;
+use longshore_wire::app::{Flow, check_name};
 
 impl AppToml {
     pub(super) fn check_data_from(&self) -> Result<(), ArchiveError> {
@@ -13,7 +14,7 @@ impl AppToml {
         let Some(source) = flow.settings.data_from.as_deref() else { return Ok(()) };
         let invalid = |reason: &str| self.file.error_in_flow(name, "data_from", reason);
         check_name("instance", source).map_err(|reason| invalid(&reason))?;
-        if self.runtime_of(flow) == COMPOSE_RUNTIME {
+        if self.runtime_of(flow) == &Runtime::Compose {
             return Err(invalid("a Compose project cannot read other data; give this flow the runtime \"exec\""));
         }
         if source == name {

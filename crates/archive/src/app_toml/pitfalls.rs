@@ -2,9 +2,9 @@
 
 use super::AppToml;
 use crate::ArchiveError;
-use crate::manifest::EXEC;
 use crate::template::{self, INPUT_NAMES};
 use crate::timetable::{CronSchedule, cron_mistake, cron_warning};
+use longshore_wire::Runtime;
 use longshore_wire::app::Flow;
 use longshore_wire::deployment::LOCAL_TIME_ZONE;
 use longshore_wire::health::Probe;
@@ -67,10 +67,12 @@ fn uses_inputs(text: &str) -> bool {
 }
 
 /// Returns the mistakes in a flow, each with the key that it concerns.
-fn flow_mistakes(runtime: &str, Flow { settings, args, .. }: &Flow) -> Vec<(&'static str, String)> {
+fn flow_mistakes(runtime: &Runtime, Flow { settings, args, .. }: &Flow) -> Vec<(&'static str, String)> {
     let mut mistakes = Vec::new();
     let reason = "would be passed as written, because arguments are not templates; set a variable in `env` instead";
-    if let Some(word) = settings.entry.iter().skip(usize::from(runtime == EXEC)).find(|word| uses_inputs(word)) {
+    if let Some(word) =
+        settings.entry.iter().skip(usize::from(*runtime == Runtime::Exec)).find(|word| uses_inputs(word))
+    {
         mistakes.push(("entry", format!("{word:?} {reason}")));
     }
     for (name, _) in args.iter().filter(|(_, default)| default.as_str().is_some_and(uses_inputs)) {

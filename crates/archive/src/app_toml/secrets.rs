@@ -2,7 +2,7 @@
 
 use super::{AppToml, Source};
 use crate::{ArchiveError, manifest, registry};
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::secret::MAX_SECRETS_PER_FLOW;
 use std::collections::{BTreeMap, BTreeSet};
 use toml::{Spanned, Value};
@@ -37,13 +37,13 @@ impl Source<'_> {
     pub(super) fn logins(
         &self,
         raw: Option<Spanned<Value>>,
-        runtime: &str,
+        runtime: &Runtime,
         image: Option<&Spanned<String>>,
     ) -> Result<Logins, ArchiveError> {
         let Some(raw) = raw else { return Ok(Logins::default()) };
         let span = raw.span();
         let invalid = |reason: &str| self.error_at(span.start, reason);
-        if runtime != COMPOSE_RUNTIME && image.is_none_or(|image| image.get_ref().starts_with("./")) {
+        if *runtime != Runtime::Compose && image.is_none_or(|image| image.get_ref().starts_with("./")) {
             return Err(invalid("a registry login requires an image from a registry"));
         }
         let expected = r#"expected a secret's name, or one for each registry, as in { "ghcr.io" = "pull" }"#;

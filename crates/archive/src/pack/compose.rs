@@ -17,7 +17,7 @@ use crate::compose::{self, Compose, ComposeError, Config, entries, items};
 use crate::site::SITE_FILE;
 use crate::{ArchiveError, registry, watch};
 use binds::Bind;
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::version::DataMounts;
 use serde_json::Value;
@@ -53,7 +53,7 @@ pub(super) fn add_projects(
     session: &mut Session<'_>,
 ) -> Result<Projects, ArchiveError> {
     let mut projects = Projects::default();
-    for (name, flow) in app.flows.iter_mut().filter(|(_, flow)| flow.runtime.as_deref() == Some(COMPOSE_RUNTIME)) {
+    for (name, flow) in app.flows.iter_mut().filter(|(_, flow)| flow.runtime == Some(Runtime::Compose)) {
         let failed = |reason| ArchiveError::Compose { flow: name.clone(), reason };
         let site_failed = |message| failed(ProjectError::Site(message));
         let project = Project::load(selection, app_name, &flow.settings).map_err(failed)?;

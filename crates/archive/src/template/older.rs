@@ -7,6 +7,7 @@
 use super::engine::Syntax;
 use super::{Inputs, MAX_SOURCE_BYTES, RenderError, Rendered, TemplateError, Templates};
 use crate::{ArchiveError, Limits, link, manifest};
+use longshore_wire::Runtime;
 use longshore_wire::app::{Flow, MANIFEST_NAME};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -98,7 +99,7 @@ pub fn outdated_archive_warnings(
             executable: settings
                 .entry
                 .first()
-                .filter(|_| manifest.runtime_of(flow) == manifest::EXEC)
+                .filter(|_| manifest.runtime_of(flow) == &Runtime::Exec)
                 .map(String::as_str),
             probe: settings.health.as_ref().map(|health| &health.probe),
             env: &settings.env,

@@ -5,7 +5,7 @@ use crate::flows::catalog::Catalog;
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::outcome::ApplyContext;
 use imbl::ordmap::DiffItem;
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::{Code, Failure};
 
 impl<'a> Catalog<'a> {
@@ -39,7 +39,7 @@ impl<'a> Catalog<'a> {
                 return refuse(Code::Conflict, reason);
             }
         };
-        if source_runtime.is_some_and(|runtime| runtime == COMPOSE_RUNTIME)
+        if source_runtime.is_some_and(|runtime| *runtime == Runtime::Compose)
             && flow.settings.user.as_deref() != Some("root")
         {
             return refuse(Code::Invalid, "the data of a Compose project needs user = \"root\"".to_owned());

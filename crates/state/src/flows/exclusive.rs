@@ -17,7 +17,7 @@ use crate::flows::tasks::Task;
 use crate::nodes::Nodes;
 use crate::nodes::record::{Closing, Node};
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::heartbeat::LeaseGrant;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::level::{COMPOSE_FAILOVER_CHECK, FIRST};
@@ -151,8 +151,10 @@ impl Leases<'_> {
 
     /// Checks that the tasks of this runtime can have the lease that failover needs. Below feature level 12, only the
     /// worker refuses them.
-    pub(crate) fn check_failover(self, runtime: &str, when_lost: WhenLost) -> Result<(), Failure> {
-        if runtime == COMPOSE_RUNTIME && when_lost == WhenLost::Replace && self.nodes.level() >= COMPOSE_FAILOVER_CHECK
+    pub(crate) fn check_failover(self, runtime: &Runtime, when_lost: WhenLost) -> Result<(), Failure> {
+        if *runtime == Runtime::Compose
+            && when_lost == WhenLost::Replace
+            && self.nodes.level() >= COMPOSE_FAILOVER_CHECK
         {
             let message = "a Compose project cannot fail over to another worker; start or update the instance with `--when-lost wait` or `--on all`";
             return Err(Failure::new(Code::Invalid, message));

@@ -5,7 +5,8 @@ use crate::flows::options::{Canary, Distribution, Failover, InstanceSpec, Rollou
 use crate::flows::record::{AppVersion, DesiredInstanceState, Instance};
 use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome, Reply};
-use longshore_wire::app::{COMPOSE_RUNTIME, Flow, check_name};
+use longshore_wire::Runtime;
+use longshore_wire::app::{Flow, check_name};
 use longshore_wire::deployment::Window;
 use longshore_wire::level::{DURABLE_WORKERS, KEPT_TASKS, SAFE_DEFAULTS, TASK_CONFIG};
 use longshore_wire::{Code, Failure, NodeId};
@@ -99,7 +100,7 @@ impl Flows {
         app: &AppVersion,
         flow: &Flow,
     ) -> Result<WhenLost, Failure> {
-        let is_project = self.level() >= SAFE_DEFAULTS && app.manifest.runtime_of(flow) == COMPOSE_RUNTIME;
+        let is_project = self.level() >= SAFE_DEFAULTS && app.manifest.runtime_of(flow) == &Runtime::Compose;
         match (spec.on, super::data::explicit_when_lost(spec, flow)?) {
             (Distribution::All, Some(WhenLost::Replace)) => {
                 let message = "`--when-lost replace` cannot be used with `--on all`, whose tasks cannot move; choose another `--on`";

@@ -1,5 +1,6 @@
 //! Node records, and the data with which nodes register.
 
+use longshore_wire::Runtime;
 use longshore_wire::credential::Verifier;
 use longshore_wire::peer::Join;
 use longshore_wire::resources::Resources;
@@ -67,10 +68,10 @@ pub struct Node {
     /// Whether the node is removed automatically some time after it disconnects (workers).
     pub ephemeral: bool,
     /// The runtimes that the node offers (workers).
-    pub runtimes: Arc<[String]>,
+    pub runtimes: Arc<[Runtime]>,
     /// The allowed runtimes that the machine lacks. One that is in `runtimes` too keeps its tasks without a lease.
     #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
-    pub missing_runtimes: Arc<[String]>,
+    pub missing_runtimes: Arc<[Runtime]>,
     /// The addresses at which the node accepts connections.
     pub addresses: Arc<[ClusterUri]>,
     /// The addresses at which the node accepts the other workers of its site; empty if it does not (workers).
@@ -171,7 +172,7 @@ impl Node {
     }
 
     /// Whether a task that needs this runtime could start on the worker.
-    pub fn has_runtime(&self, runtime: &String) -> bool {
+    pub fn has_runtime(&self, runtime: &Runtime) -> bool {
         self.runtimes.contains(runtime) && !self.missing_runtimes.contains(runtime)
     }
 
@@ -252,10 +253,10 @@ pub struct WorkerNode {
     /// The release of the worker's binary.
     pub release: String,
     /// The runtimes that the worker offers.
-    pub runtimes: Vec<String>,
+    pub runtimes: Vec<Runtime>,
     /// See [`Node::missing_runtimes`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub missing_runtimes: Vec<String>,
+    pub missing_runtimes: Vec<Runtime>,
     /// The addresses at which the worker accepts connections; empty if it does not listen.
     pub addresses: Vec<ClusterUri>,
     /// The credential with which the worker authenticated.

@@ -7,6 +7,7 @@ use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
+use longshore_wire::Runtime;
 use longshore_wire::drain::StrandedInstance;
 use longshore_wire::resources::Resources;
 use longshore_wire::task::{DesiredNodeState, NodeState};
@@ -33,7 +34,7 @@ pub enum SkipReason {
 /// The instances that lack workers, each with the selector and runtime that it requires. Computed once for any number
 /// of drained workers.
 #[derive(Debug)]
-pub struct Shortages(Vec<(Selector, String, ShortageScope)>);
+pub struct Shortages(Vec<(Selector, Runtime, ShortageScope)>);
 
 #[derive(Debug)]
 enum ShortageScope {
@@ -59,7 +60,7 @@ impl Shortages {
 
 impl State {
     /// The runtime that an instance's new tasks need.
-    pub fn runtime_of(&self, instance: &Instance) -> Option<&String> {
+    pub fn runtime_of(&self, instance: &Instance) -> Option<&Runtime> {
         self.flows.apps.flow_of(instance, instance.version).map(|(app, flow)| app.manifest.runtime_of(flow))
     }
 
@@ -163,7 +164,7 @@ impl State {
     }
 
     /// The selector and runtime that an instance requires of its workers; `None` if it is stopped.
-    fn requirements(&self, instance: &Instance) -> Option<(Selector, &String)> {
+    fn requirements(&self, instance: &Instance) -> Option<(Selector, &Runtime)> {
         if instance.desired_state == DesiredInstanceState::Stopped {
             return None;
         }

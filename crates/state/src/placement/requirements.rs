@@ -5,6 +5,7 @@ use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use crate::nodes::selector::{LabelLookup, Selector};
+use longshore_wire::Runtime;
 use longshore_wire::resources::Resources;
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use std::collections::BTreeMap;
 pub(super) struct Requirements {
     pub(super) selector: Selector,
     /// The runtime that the worker must offer, such as `exec` or `docker`.
-    pub(super) runtime: String,
+    pub(super) runtime: Runtime,
     /// The feature level that a worker needs. Under `--on all`, a worker below it gets a task that stays pending.
     /// Otherwise the worker is skipped.
     pub(super) level: u32,

@@ -293,8 +293,8 @@ impl Runner {
             boot: RequestId::from_u128(line.number("boot", 1).into()),
             labels: line.option("labels").parse().unwrap(),
             release: "0.1.0".into(),
-            runtimes,
-            missing_runtimes: line.list("missing"),
+            runtimes: runtimes.into_iter().map(Into::into).collect(),
+            missing_runtimes: line.list("missing").into_iter().map(Into::into).collect(),
             addresses: vec![],
             credential: line.options.get("by").map_or("worker", String::as_str).to_owned(),
             secret: u32::try_from(line.number("secret", 1)).unwrap(),
@@ -303,7 +303,7 @@ impl Runner {
         match line.option("long") {
             "name" => worker.name = "x".repeat(129),
             "release" => worker.release = "x".repeat(65),
-            "runtimes" => worker.runtimes = vec!["x".repeat(1025)],
+            "runtimes" => worker.runtimes = vec!["x".repeat(1025).into()],
             "addresses" => worker.addresses = vec!["longshore://a".parse().unwrap(); 5],
             _ => (),
         }
@@ -412,7 +412,7 @@ fn install(app: &str, line: &Line) -> Command {
         format: u32::try_from(line.number("format", MANIFEST_FORMAT.into())).unwrap(),
         name: app.to_owned(),
         sha256: Digest([0; 32]),
-        runtime: line.options.get("runtime").map_or("exec", String::as_str).to_owned(),
+        runtime: line.options.get("runtime").map_or("exec", String::as_str).into(),
         flows: BTreeMap::from([("main".to_owned(), flow(args)), ("side".to_owned(), flow(BTreeMap::new()))]),
         requests: BTreeMap::new(),
         files: vec![],

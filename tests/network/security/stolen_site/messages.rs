@@ -219,7 +219,7 @@ impl Stolen {
             labels: "kind=office, site=bonn".parse().unwrap(),
             platform: Default::default(),
             release: String::new(),
-            runtimes: vec!["exec".to_owned()],
+            runtimes: vec!["exec".into()],
             missing_runtimes: Vec::new(),
             epoch: longshore_wire::Epoch(0),
             published: Vec::new(),

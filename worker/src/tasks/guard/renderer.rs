@@ -4,6 +4,7 @@
 
 use super::{RENDER_SUBCOMMAND, self_command};
 use longshore_archive::template::{Inputs, Rendered, TemplateError, Templates};
+use longshore_wire::Runtime;
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::TaskSpec;
 use rustix::process::{DumpableBehavior, Resource, Rlimit, set_dumpable_behavior, setrlimit};
@@ -79,7 +80,7 @@ impl RenderJob {
             settings: TaskSettings { entry, env, files, health, syntax_level, serves, adopt, .. },
             ..
         } = &self.spec;
-        let program = if runtime == "exec" { entry.first().map(String::as_str) } else { None };
+        let program = if *runtime == Runtime::Exec { entry.first().map(String::as_str) } else { None };
         let probe = health.as_ref().map(|health| &health.probe);
         Templates {
             dir: &self.dir,

@@ -104,13 +104,13 @@ impl Adoption {
 }
 
 pub(super) fn is_hand_run(spec: &TaskSpec) -> bool {
-    spec.runtime == HAND_RUN_RUNTIME
+    spec.runtime.name() == HAND_RUN_RUNTIME
 }
 
 /// It needs no archive and no secrets, and its version is older than any other.
 fn hand_run_spec(own: &TaskSpec) -> TaskSpec {
     TaskSpec {
-        runtime: HAND_RUN_RUNTIME.to_owned(),
+        runtime: HAND_RUN_RUNTIME.into(),
         version: 0,
         digest: Digest([0; 32]),
         settings: Default::default(),

@@ -5,7 +5,7 @@ use super::adoption::Progress;
 use super::preparation::Preparation;
 use super::switch::SwitchWait;
 use super::{Kind, Leftovers, RestartReason, Run, TaskMachine};
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::deployment::WaveWait;
 use longshore_wire::task::{TaskSpec, TaskState};
 
@@ -92,7 +92,7 @@ impl TaskMachine {
                 self.process.history.data_conflict = None;
             }
         } else if may_switch && let Some(prepared_at) = staged.preparation.prepared_at() {
-            let has_images = staged.spec.runtime == COMPOSE_RUNTIME || staged.spec.settings.image.is_some();
+            let has_images = staged.spec.runtime == Runtime::Compose || staged.spec.settings.image.is_some();
             let max_age_ms = if has_images { MAX_IMAGE_PREPARATION_AGE_MS } else { MAX_PREPARATION_AGE_MS };
             if has_process && now > prepared_at + max_age_ms {
                 staged.preparation.invalidate();

@@ -1,6 +1,6 @@
 //! The kinds of task. The kind selects the part that judges a task, and that handles the end of its runs.
 
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::task::{RestartPolicy, TaskSpec};
 
 /// It follows from a specification, so a change may give a task another kind than its run.
@@ -22,7 +22,7 @@ impl Kind {
         let runs_once = spec.settings.restart == RestartPolicy::Never;
         if spec.settings.schedule.is_some() {
             Self::Scheduled
-        } else if spec.runtime == COMPOSE_RUNTIME {
+        } else if spec.runtime == Runtime::Compose {
             Self::Project { runs_once }
         } else if runs_once {
             Self::Job

@@ -3,7 +3,7 @@
 
 use super::delivery::Throughput;
 use super::{Process, Run};
-use crate::tasks::process::lifecycle::TROY_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::StatusMessage;
 use longshore_wire::delivery::{DeliveryStatus, EventLosses};
 use longshore_wire::task::TaskState;
@@ -86,11 +86,11 @@ pub(super) fn describe_count(count: u64, participle: &str) -> String {
 impl Run {
     /// Whether the exit code means that the process finished its work, with or without losses.
     pub(super) fn has_finished(&self, code: Option<i32>) -> bool {
-        code == Some(0) || (self.spec.runtime == TROY_RUNTIME && code == Some(EXIT_FINISHED_WITH_LOSS))
+        code == Some(0) || (self.spec.runtime == Runtime::Troy && code == Some(EXIT_FINISHED_WITH_LOSS))
     }
 
     /// Whether a run that was stopped exited with events still in flight.
     pub(super) fn has_failed_to_drain(&self, code: Option<i32>) -> bool {
-        self.spec.runtime == TROY_RUNTIME && self.ready && !self.has_finished(code)
+        self.spec.runtime == Runtime::Troy && self.ready && !self.has_finished(code)
     }
 }

@@ -2,14 +2,13 @@
 //! upgrade. So a new field needs a default, and no serialized name may change.
 
 use super::clock::millis;
+use longshore_wire::Runtime;
 use longshore_wire::data::is_default;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::task::TaskSpec;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The only runtime whose exit codes have a defined meaning.
-pub(crate) const TROY_RUNTIME: &str = "troy";
 /// Default time between SIGTERM and SIGKILL.
 pub(crate) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The maximum time between SIGTERM and SIGKILL at a shutdown. systemd usually kills a unit after 90 s.
@@ -153,7 +152,7 @@ impl RunOutcome {
 
 /// Returns the milliseconds between SIGTERM and SIGKILL. A drain, a shutdown or the lease may shorten this.
 pub(crate) fn stop_timeout_ms(spec: &TaskSpec) -> u64 {
-    let default = if spec.runtime == TROY_RUNTIME { TROY_STOP_TIMEOUT_MS } else { millis(STOP_GRACE_PERIOD) };
+    let default = if spec.runtime == Runtime::Troy { TROY_STOP_TIMEOUT_MS } else { millis(STOP_GRACE_PERIOD) };
     spec.settings.stop_timeout_ms.unwrap_or(default).min(MAX_STOP_TIMEOUT_MS)
 }
 

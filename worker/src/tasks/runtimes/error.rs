@@ -1,6 +1,7 @@
 //! The errors of starting a process.
 
 use longshore_wire::Digest;
+use longshore_wire::Runtime;
 use std::io;
 
 /// Why a task or request handler cannot be started.
@@ -8,10 +9,10 @@ use std::io;
 pub(crate) enum SpawnError {
     /// The requested runtime's name, and the list of the available runtimes.
     #[error("this worker has no runtime '{0}'; available runtimes: {1}")]
-    UnknownRuntime(String, String),
+    UnknownRuntime(Runtime, String),
     /// The runtime's name, and what it lacks.
     #[error("the runtime '{0}' is not available on this machine yet: {1}")]
-    RuntimeUnavailable(String, String),
+    RuntimeUnavailable(Runtime, String),
     #[error(
         "a Compose project cannot have a lease; stop the instance, and start it with `--on all` or `--when-lost wait`"
     )]

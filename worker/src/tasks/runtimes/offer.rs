@@ -1,5 +1,6 @@
 //! Decides which runtimes a worker offers to the cluster, which takes away the tasks of any other.
 
+use longshore_wire::Runtime;
 use longshore_wire::task::TaskSpec;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,18 +9,18 @@ use std::time::Duration;
 /// would move them away from their data.
 pub(crate) const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(120);
 /// The default configuration allows these, so a machine that needs them for no task is not expected to have them.
-const OPTIONAL_RUNTIMES: [&str; 2] = ["troy", "docker"];
+const OPTIONAL_RUNTIMES: [Runtime; 2] = [Runtime::Troy, Runtime::Docker];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Offer {
-    pub(crate) runtimes: Vec<String>,
+    pub(crate) runtimes: Vec<Runtime>,
     /// The allowed runtimes that the machine lacks. One that is in `runtimes` too keeps its tasks without a lease.
-    pub(crate) missing: Vec<String>,
+    pub(crate) missing: Vec<Runtime>,
 }
 
 /// The runtimes of a worker's tasks, each with whether all of those tasks have a lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct RuntimeUse(BTreeMap<String, bool>);
+pub(crate) struct RuntimeUse(BTreeMap<Runtime, bool>);
 
 impl RuntimeUse {
     pub(crate) fn new<'a>(specs: impl Iterator<Item = &'a TaskSpec>) -> Self {
@@ -30,7 +31,7 @@ impl RuntimeUse {
         Self(runtimes)
     }
 
-    pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &Runtime> {
         self.0.keys()
     }
 }
@@ -38,7 +39,7 @@ impl RuntimeUse {
 impl Offer {
     /// `allowed` has each runtime of `worker.runtimes`, with whether the machine has it.
     pub(crate) fn new<'a>(
-        allowed: impl Iterator<Item = (&'a str, bool)>,
+        allowed: impl Iterator<Item = (&'a Runtime, bool)>,
         in_use: &RuntimeUse,
         uptime: Duration,
     ) -> Self {
@@ -46,14 +47,14 @@ impl Offer {
         for (name, is_present) in allowed {
             let are_all_leased = in_use.0.get(name).copied();
             if is_present || (are_all_leased.is_some() && uptime < STARTUP_GRACE_PERIOD) {
-                offer.runtimes.push(name.to_owned());
+                offer.runtimes.push(name.clone());
                 continue;
             }
             if are_all_leased == Some(false) {
-                offer.runtimes.push(name.to_owned());
+                offer.runtimes.push(name.clone());
             }
-            if are_all_leased.is_some() || !OPTIONAL_RUNTIMES.contains(&name) {
-                offer.missing.push(name.to_owned());
+            if are_all_leased.is_some() || !OPTIONAL_RUNTIMES.contains(name) {
+                offer.missing.push(name.clone());
             }
         }
         offer
@@ -66,11 +67,14 @@ mod tests {
 
     #[test]
     fn missing_runtime_is_offered_only_to_keep_its_tasks() {
-        let in_use = RuntimeUse([("unleased".to_owned(), false), ("leased".to_owned(), true)].into());
+        let in_use = RuntimeUse([("unleased".into(), false), ("leased".into(), true)].into());
         let allowed = [("present", true), ("unleased", false), ("leased", false), ("unused", false), ("docker", false)];
-        let offer = Offer::new(allowed.into_iter(), &in_use, Duration::ZERO);
-        assert_eq!([offer.runtimes.join(" "), offer.missing.join(" ")], ["present unleased leased", "unused"]);
-        let offer = Offer::new(allowed.into_iter(), &in_use, STARTUP_GRACE_PERIOD);
-        assert_eq!([offer.runtimes.join(" "), offer.missing.join(" ")], ["present unleased", "unleased leased unused"]);
+        let allowed = allowed.map(|(name, is_present)| (Runtime::from(name), is_present));
+        let offer = |uptime| {
+            let offer = Offer::new(allowed.iter().map(|(name, is_present)| (name, *is_present)), &in_use, uptime);
+            [offer.runtimes, offer.missing].map(|list| Runtime::join(&list, " "))
+        };
+        assert_eq!(offer(Duration::ZERO), ["present unleased leased", "unused"]);
+        assert_eq!(offer(STARTUP_GRACE_PERIOD), ["present unleased", "unleased leased unused"]);
     }
 }

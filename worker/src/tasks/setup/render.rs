@@ -12,7 +12,7 @@ use crate::tasks::runtimes::docker;
 use crate::tasks::runtimes::error::SpawnError;
 use crate::users::AppUser;
 use longshore_archive::template::{Dirs, Inputs, Node, Rendered};
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Digest, Labels};
 use sha2::{Digest as _, Sha256};
@@ -49,8 +49,8 @@ pub(crate) fn render(
         reserve::retry_on_full_disk(&dir, || longshore_archive::site::link_view(&dir, &pattern, resolved, &view))?;
         dir = view;
     }
-    let dirs = match spec.runtime.as_str() {
-        "docker" => docker::dirs(),
+    let dirs = match spec.runtime {
+        Runtime::Docker => docker::dirs(),
         _ => Dirs {
             app: dir.clone(),
             config: files_dir(spec, context),
@@ -88,7 +88,7 @@ pub(crate) fn config_dir(spec: &TaskSpec, context: &Context) -> PathBuf {
 /// Returns the directory in which a task finds its rendered files.
 pub(crate) fn files_dir(spec: &TaskSpec, context: &Context) -> PathBuf {
     let dir = config_dir(spec, context);
-    if spec.runtime == COMPOSE_RUNTIME { dir.join(PROJECT_SUBDIR) } else { dir }
+    if spec.runtime == Runtime::Compose { dir.join(PROJECT_SUBDIR) } else { dir }
 }
 
 /// Like [`write()`], for containers that may run as any user. Only `dir` itself keeps the files from other users.

@@ -160,7 +160,7 @@ impl App {
             format: MANIFEST_FORMAT,
             name: APP.to_owned(),
             sha256: digest,
-            runtime: if self.adopts { "compose" } else { "exec" }.to_owned(),
+            runtime: if self.adopts { "compose" } else { "exec" }.into(),
             flows: flows.map(|(name, flow)| (name.to_owned(), flow)).into(),
             requests: BTreeMap::new(),
             files: Vec::new(),

@@ -160,7 +160,7 @@ pub(super) fn join(host: &Host, replaces: Option<NodeId>) -> [Command; 5] {
         maker: None,
         login: None,
     };
-    let runtimes = vec!["exec".to_owned(), "compose".to_owned()];
+    let runtimes = vec!["exec".into(), "compose".into()];
     [
         Command::CreateToken(token),
         Command::Join { labels: None, token: credential.clone(), name: name.clone(), verifier },

@@ -10,6 +10,7 @@ use crate::tasks::process::clock;
 use crate::tasks::process::lifecycle::{Lease, STOP_GRACE_PERIOD};
 use crate::tasks::runtimes::offer::{Offer, RuntimeUse, STARTUP_GRACE_PERIOD};
 use longshore_archive::LocalZone;
+use longshore_wire::Runtime;
 use longshore_wire::data::{DataContents, DataPolicy};
 use longshore_wire::deployment::Deployment;
 use longshore_wire::heartbeat::LeaseGrant;
@@ -239,7 +240,7 @@ impl Site {
     pub(super) fn offer(&self) -> Offer {
         let in_use = RuntimeUse::new(self.tasks.values().map(|task| task.machine.specs.own()));
         let uptime = Duration::from_millis(self.host.now - self.host.started_at);
-        Offer::new(["exec", "compose"].map(|name| (name, self.host.has_runtime)).into_iter(), &in_use, uptime)
+        Offer::new([Runtime::Exec, Runtime::Compose].iter().map(|name| (name, self.host.has_runtime)), &in_use, uptime)
     }
 
     pub(super) fn report(&self) -> Report {

@@ -11,7 +11,7 @@ use crate::flows::tables::{Apps, Instances, Tasks};
 use crate::flows::tasks::Task;
 use crate::nodes::Nodes;
 use longshore_wire::NodeId;
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::data::{DataPolicy, DataSpec};
 use longshore_wire::deployment::{Deployment, NO_SECRET_VALUE};
 use longshore_wire::level::ADOPTION_WAVES;
@@ -99,7 +99,7 @@ impl Deployments<'_> {
             fallbacks: task.fallback_specs(instance).filter_map(fallback).collect(),
             attempt: task.attempt(),
             restart_revision: task.deployment.as_ref().map_or(task.revision, |record| record.restart_revision),
-            keeps_containers: spec.runtime == COMPOSE_RUNTIME && !is_restart,
+            keeps_containers: spec.runtime == Runtime::Compose && !is_restart,
             spec,
             secrets,
             wave_wait,

@@ -13,6 +13,7 @@ use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use longshore_wire::NodeId;
+use longshore_wire::Runtime;
 use longshore_wire::task::TaskState;
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -22,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct TargetPlacement<'a> {
     selector: Selector,
     /// The runtime that a worker must offer.
-    pub(crate) runtime: &'a String,
+    pub(crate) runtime: &'a Runtime,
     /// The feature level that a worker must support.
     level: u32,
     /// Under `data_from`, the instance of which a worker must have a task.

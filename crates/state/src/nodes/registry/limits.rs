@@ -48,8 +48,8 @@ impl Nodes {
     /// The limit that was exceeded, and how to resolve it.
     pub fn check_worker(&self, worker: &WorkerNode) -> Result<(), Failure> {
         check_name_and_release(&worker.name, &worker.release)?;
-        check_list("runtimes", MAX_RUNTIMES, worker.runtimes.iter().map(String::len))?;
-        check_list("missing runtimes", MAX_RUNTIMES, worker.missing_runtimes.iter().map(String::len))?;
+        check_list("runtimes", MAX_RUNTIMES, worker.runtimes.iter().map(|it| it.name().len()))?;
+        check_list("missing runtimes", MAX_RUNTIMES, worker.missing_runtimes.iter().map(|it| it.name().len()))?;
         check_worker_addresses(&worker.addresses)?;
         let limit = self.worker_limit();
         let is_below_limit = |count: usize| u32::try_from(count).is_ok_and(|count| count < limit);

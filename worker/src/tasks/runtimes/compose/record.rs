@@ -7,7 +7,7 @@ use crate::tasks::process::blocking;
 use crate::tasks::process::clock::boot_ms;
 use crate::tasks::runtimes::engine::block_on;
 use longshore_wire::Labels;
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::task::TaskSpec;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -52,7 +52,7 @@ impl ProjectRecord {
 
     /// Whether a run of `spec` would reuse these containers, on the same data.
     pub(crate) fn fits(&self, spec: &TaskSpec) -> bool {
-        spec.runtime == COMPOSE_RUNTIME
+        spec.runtime == Runtime::Compose
             && (&self.app, self.app_removed, &self.group) == (&spec.app, spec.data.app_removed, &spec.data.group)
     }
 

@@ -6,7 +6,7 @@ use crate::tasks::runtimes::engine::{recorded_claims, share_images};
 use crate::tasks::setup::Context;
 use longshore_spawn::JoinSet;
 use longshore_transport::Backoff;
-use longshore_wire::app::COMPOSE_RUNTIME;
+use longshore_wire::Runtime;
 use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Digest, TaskId};
 use std::sync::Arc;
@@ -43,7 +43,7 @@ impl TaskImages {
                 self.announcement = None;
             }
         }
-        if self.announcement.is_none() && (spec.runtime == COMPOSE_RUNTIME || spec.settings.image.is_some()) {
+        if self.announcement.is_none() && (spec.runtime == Runtime::Compose || spec.settings.image.is_some()) {
             let mut archives = Vec::from_iter(machine.specs.startable().map(|spec| spec.digest));
             archives.dedup();
             self.announcement.insert(JoinSet::new()).spawn(announce(spec.task.clone(), archives, Arc::clone(context)));

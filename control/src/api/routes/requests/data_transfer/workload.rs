@@ -9,6 +9,7 @@ use crate::workers::FanOutRequest;
 use futures_util::StreamExt as _;
 use longshore_http::Problem;
 use longshore_state::{Instance, Node, Selector, State};
+use longshore_wire::Runtime;
 use longshore_wire::app::check_name;
 use longshore_wire::data::{DataCopy, DataPolicy, DataRequest};
 use longshore_wire::{Code, Failure, decode};
@@ -138,7 +139,7 @@ fn describe(state: &State, app: &str, version: Option<u32>, flow: Option<&str>) 
     };
     workload.is_deployed = true;
     workload.user = first.settings.user.clone();
-    let is_project = |flow| deployed.manifest.runtime_of(flow) == longshore_wire::app::COMPOSE_RUNTIME;
+    let is_project = |flow| deployed.manifest.runtime_of(flow) == &Runtime::Compose;
     workload.keep_owners = is_project(first);
     workload.policy = first.data;
     for (_, other) in flows {

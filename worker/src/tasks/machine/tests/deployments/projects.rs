@@ -14,7 +14,7 @@ fn project(version: u8, revision: u64) -> Deployment {
         trial: Some(Trial { deadline_ms: 60_000, only_adoption: false }),
         ..deployment(version, revision)
     };
-    deployment.spec.runtime = "compose".to_owned();
+    deployment.spec.runtime = "compose".into();
     deployment
 }
 
