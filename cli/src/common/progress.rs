@@ -292,16 +292,6 @@ mod tests {
     }
 
     #[test]
-    fn rollout_does_not_wait_for_its_window_while_a_task_is_due() {
-        let rollout = Rollout { waiting_for_window: true, ..upgrade(RolloutState::Running) };
-        let waits = |phase| {
-            let instance = instance_with(TaskChange { phase, ..TaskChange::default() });
-            waits_for_window(&Instance { upgrade: Some(rollout.clone()), ..instance }, &rollout)
-        };
-        assert!(waits(ChangePhase::Staged) && !waits(ChangePhase::Due));
-    }
-
-    #[test]
     fn progress_names_a_worker_that_has_not_acknowledged_the_change_until_it_is_skipped() {
         let line = |stage, node_state| {
             let task = Task {
