@@ -2,6 +2,7 @@
 
 mod advice;
 mod builds;
+mod floor;
 mod links;
 
 use serde_json::Value;
