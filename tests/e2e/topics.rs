@@ -50,7 +50,7 @@ fn lines_are_read_in_order(node: &SingleNode) {
         assert!(output.status.success(), "{}", stderr(&output));
     }
     let truncated = append_from_stdin(node, "log", b"\xff\xfea\0\n\0b");
-    assert!(!truncated.status.success() && stderr(&truncated).contains("truncated"), "{truncated:?}");
+    assert!(!truncated.status.success() && stderr(&truncated).contains("line 2 is not UTF-16"), "{truncated:?}");
     assert!(stderr(&append_from_stdin(node, "log", &vec![b'x'; 2 << 20])).contains("line 1 is too large"));
     assert!(cli.run(&["topic", "read", "log"]).stdout == [input.as_bytes(), b"a\n\n\xff\0\nb\n"].concat());
     assert_eq!(read_records(cli, &["log", "--partition", "1", "--from", "2", "--limit", "1"])[0]["value"], "7");

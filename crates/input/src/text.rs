@@ -16,12 +16,12 @@ pub fn trim(text: &str) -> &str {
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] for any other encoding.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
-    let (text, _, is_malformed) = UTF_8.decode(bytes);
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
     if is_malformed {
         let line = 1 + text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default().matches('\n').count();
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("line {line} is not UTF-8; save the file as UTF-8"),
+            format!("line {line} is not {}; save the file as UTF-8", encoding.name()),
         ));
     }
     Ok(text.into_owned())
