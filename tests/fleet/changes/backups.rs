@@ -59,7 +59,7 @@ fn flow_with_data_from_follows_its_source_and_cannot_write_there() {
     let access = if rustix::process::geteuid().is_root() { "| read-only" } else { "data_from is not read-only" };
     assert_mentions(&log, &["sales of w2", access]);
 
-    fleet.run("flow update sales --where name=w1 --detach", 0);
+    fleet.run("flow update sales --where name=w1 --detach --empty", 0);
     wait_workers(&fleet, "backup", &["w1"]);
 
     fleet.run("flow start db --name successor --where name=w1 --wait", 0);
