@@ -148,8 +148,9 @@ fn restore_does_not_report_an_empty_start_that_was_accepted_after_its_snapshot()
         let tasks = cli.json(&["task", "list"]);
         if tasks == json!([]) { Ok(()) } else { Err(tasks.to_string()) }
     });
-    fs::remove_file(data.join("sales")).unwrap();
-    cli.text(&["node", "ready", "shop", "--empty"]);
+    cli.text(&["data", "remove", "db", "shop"]);
+    assert!(!data.exists());
+    cli.text(&["node", "ready", "shop"]);
     assert!(problems(&wait_status(&cli, |status| status["tasks"] == json!({"running": 1}))).is_empty());
 
     cli.text(&["snapshot", "restore", &snapshot, "--data", &restored]);
