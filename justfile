@@ -14,7 +14,7 @@ default:
 # Runs the unit tests, the state tests and a short simulation, with an incremental build.
 quick:
     {{test}} --config .cargo/quick.toml --quiet --lib \
-        --test events --test placer --test retries --test ring --test scripts --test services --test topics
+        --test events --test placer --test replay --test retries --test ring --test scripts --test services --test topics
 
 # Runs both tiers of the tests, as CI does.
 test-all: && second-tier
