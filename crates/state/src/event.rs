@@ -1,6 +1,6 @@
 //! An event that has not been assigned an id yet. This type is stored in the Raft log.
 
-use longshore_wire::{NodeId, legacy, shorten};
+use longshore_wire::{NodeId, replay, shorten};
 use serde::{Deserialize, Serialize};
 
 /// The caller name (`who`) recorded for events that the cluster itself caused.
@@ -73,7 +73,7 @@ impl NewEvent {
 
     /// Adds the names of the affected nodes, both as the field `nodes` and at the end of the text.
     pub fn on_nodes(self, names: &[String]) -> Self {
-        let suffix = legacy::event_nodes_suffix(&list_names(names));
+        let suffix = replay::event_nodes_suffix(&list_names(names));
         Self { text: format!("{}{suffix}", self.text), ..self }.with("nodes", names)
     }
 

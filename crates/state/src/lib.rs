@@ -65,7 +65,6 @@ pub use flows::assign::{Assignment, Move};
 pub use flows::data::Locations;
 pub use flows::delivery::LossHistory;
 pub use flows::image_pins::{ImageDecision, PinImage};
-pub use flows::legacy::WaveResult;
 pub use flows::numbered_specs::Specification;
 pub use flows::options::{
     Batch, Canary, Distribution, Failover, InstanceSpec, MAX_PARTITIONS, PlacementSpec, RolloutDefaults,
@@ -73,6 +72,7 @@ pub use flows::options::{
 };
 pub use flows::overdue::OverdueRun;
 pub use flows::record::{App, AppVersion, DesiredInstanceState, Instance};
+pub use flows::replay::WaveResult;
 pub use flows::rollout::{Freeze, Rollout, RolloutPlan, RolloutState, Update, VersionWarning};
 pub use flows::secrets::{ExposedSecret, OutdatedSecret, SecretResolver, SecretRollout, SecretRolloutKind};
 pub use flows::tables::{Apps, Instances, Tasks};

@@ -247,16 +247,16 @@ impl State {
             Command::Planned { request, plans } => self.apply_plans(ctx, request.as_deref(), plans),
             // The level has risen since the command was proposed.
             Command::Upgrade { .. } | Command::Promote { .. } | Command::Update(_) | Command::EndWave(_)
-                if !self.flows.nodes().has_legacy_rollouts() =>
+                if !self.flows.nodes().replays_old_rollouts() =>
             {
                 Ok(Reply::Stale)
             }
             Command::Upgrade { instance, to, options, overrides } => {
-                self.flows.legacy_mut().upgrade(ctx, instance, *to, (*options, overrides))
+                self.flows.replay_mut().upgrade(ctx, instance, *to, (*options, overrides))
             }
-            Command::Promote { instance, force } => self.flows.legacy_mut().promote(ctx, instance, *force),
-            Command::Update(update) => self.flows.legacy_mut().update(ctx, update),
-            Command::EndWave(result) => self.flows.legacy_mut().end_wave(ctx, result),
+            Command::Promote { instance, force } => self.flows.replay_mut().promote(ctx, instance, *force),
+            Command::Update(update) => self.flows.replay_mut().update(ctx, update),
+            Command::EndWave(result) => self.flows.replay_mut().end_wave(ctx, result),
             Command::RestartTask(task) => self.flows.restart_task(ctx, task),
             Command::StopTask(task) => self.flows.stop_task(task),
             Command::RunNow { instance, node } => self.flows.run_now(ctx, instance, *node),

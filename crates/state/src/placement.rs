@@ -117,7 +117,7 @@ impl Placer {
 
     /// Compares the state with that of the last plan, and updates the workers' loads and the workers to re-examine.
     fn track_changes(&mut self, state: &State) {
-        let is_legacy = state.flows.nodes().has_legacy_rollouts();
+        let is_legacy = state.flows.nodes().replays_old_rollouts();
         if is_legacy != self.is_legacy {
             *self =
                 Self { only_instance: self.only_instance.take(), now_ms: self.now_ms, is_legacy, ..Self::default() };

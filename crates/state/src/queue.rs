@@ -12,11 +12,11 @@
 
 mod apply;
 mod events;
-mod legacy;
 mod overlays;
 mod quota;
 mod reboots;
 mod record;
+mod replay;
 #[cfg(test)]
 mod tests;
 

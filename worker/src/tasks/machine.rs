@@ -38,12 +38,12 @@ mod history;
 mod inputs;
 mod kind;
 mod labels;
-mod legacy;
 mod losses;
 mod orphan;
 mod preparation;
 mod process;
 mod project;
+mod replay;
 mod run;
 mod scheduled;
 mod specs;
@@ -145,7 +145,7 @@ pub(super) struct TaskMachine {
     since: Option<(TaskState, u64)>,
     /// For a task whose `task.json` was lost: the revision that may adopt the running process.
     adoptable_revision: Option<u64>,
-    /// Whether the owner sends start commands. Only [`legacy`] looks at this.
+    /// Whether the owner sends start commands. Only [`replay`] looks at this.
     has_legacy_owner: bool,
 }
 

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
 use longshore_transport::Account;
 use longshore_wire::job::{PartRequest, ResponsePart};
-use longshore_wire::{Code, Failure, NodeId, Outcome, RequestId, class, decode, encode, legacy};
+use longshore_wire::{Code, Failure, NodeId, Outcome, RequestId, class, decode, encode, replay};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -206,7 +206,7 @@ impl JobPoller {
 
 /// Workers reject an unknown handler with `not_found`, which callers would mistake for a missing file or instance.
 pub(crate) fn map_unknown_handler(failure: Failure) -> Failure {
-    if legacy::is_unknown_service(&failure) {
+    if replay::is_unknown_service(&failure) {
         return Failure::new(
             Code::Unsupported,
             "upgrade this worker: it runs an older release that does not support this request",

@@ -9,7 +9,7 @@ use longshore_transport::Stream;
 use longshore_wire::file::DeltaGet;
 use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::worker::ArchiveHead;
-use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, class, decode, encode, legacy};
+use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, class, decode, encode, replay};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -103,7 +103,7 @@ impl Proxies {
         if failure.code == Code::Corrupt {
             self.options.blobs.invalidate(digest);
         }
-        if legacy::is_disk_full(&failure) { Failure { code: Code::TooLarge, ..failure } } else { failure }
+        if replay::is_disk_full(&failure) { Failure { code: Code::TooLarge, ..failure } } else { failure }
     }
 
     /// Returns the path and size of this node's verified copy. Waits briefly if it must be fetched from another control

@@ -18,7 +18,7 @@ use std::sync::Arc;
 /// Maximum number of tokens: several for each of 10,000 sites.
 pub const MAX_TOKENS: usize = 65_536;
 /// Maximum number of tokens below feature level 10.
-const LEGACY_MAX_TOKENS: usize = 1_024;
+const MAX_TOKENS_BEFORE_IDENTITY: usize = 1_024;
 
 /// The permission level of a token. From `Metrics` to `Admin`, each scope includes the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -181,7 +181,7 @@ impl Auth {
             );
             return Err(Failure::new(Code::TooLarge, message));
         }
-        let limit = if self.nodes.level() >= IDENTITY { MAX_TOKENS } else { LEGACY_MAX_TOKENS };
+        let limit = if self.nodes.level() >= IDENTITY { MAX_TOKENS } else { MAX_TOKENS_BEFORE_IDENTITY };
         if self.tokens.len() >= limit {
             let message =
                 format!("cannot create the token: the limit of {limit} tokens is reached; revoke unused ones");

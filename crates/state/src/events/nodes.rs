@@ -8,7 +8,7 @@ use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use longshore_wire::NodeId;
-use longshore_wire::legacy::event_nodes_suffix;
+use longshore_wire::replay::event_nodes_suffix;
 use longshore_wire::task::NodeState;
 use serde::Deserialize;
 use serde_json::json;

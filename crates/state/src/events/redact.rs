@@ -4,7 +4,7 @@
 
 use super::read::Event;
 use crate::event::list_names;
-use longshore_wire::legacy::event_nodes_suffix;
+use longshore_wire::replay::event_nodes_suffix;
 
 /// The fields that quote a command. The executable goes too: a caller may have passed a whole line as one word.
 const COMMAND_FIELDS: [&str; 3] = ["command", "truncated", "reason"];

@@ -5,8 +5,8 @@ use crate::event::{Category, NewEvent};
 use crate::flows::Flows;
 use crate::flows::tasks::Task;
 use longshore_wire::deployment::{Change, Phase};
-use longshore_wire::legacy;
 use longshore_wire::level::{EXPLAINED_ENDS, SINGLE_END, UNKNOWN_STOPS};
+use longshore_wire::replay;
 use longshore_wire::schedule::RunResult;
 use longshore_wire::task::TaskState::{self, Failed, Paused, Pending, Running, Starting, Stopping};
 use longshore_wire::task::TaskStatus;
@@ -86,7 +86,7 @@ fn describe(flows: &Flows, task: &Task, transition: Transition, is_of_service: b
     let ended = |reason: &str| {
         if is_of_service && flows.level() >= EXPLAINED_ENDS {
             event("task.ended", &format!("reports that {reason}"))
-        } else if flows.nodes().has_deployments() && legacy::starts_with_ended(reason) {
+        } else if flows.nodes().has_deployments() && replay::starts_with_ended(reason) {
             event("task.ended", reason)
         } else {
             event("task.ended", &format!("ended: {reason}"))

@@ -59,7 +59,7 @@ impl Flows {
         let lost = self.nodes().lost_history();
         // A restore advances the revisions to the Unix time in microseconds.
         let restored_ms = lost.map_or(0, |lost| lost.revisions.end / 1000);
-        if self.nodes().has_legacy_rollouts() || newest.installed_ms >= restored_ms {
+        if self.nodes().replays_old_rollouts() || newest.installed_ms >= restored_ms {
             return newest.version + 1;
         }
         let lost_seconds = u32::try_from((restored_ms - newest.installed_ms) / 1000).unwrap_or(u32::MAX);

@@ -78,12 +78,12 @@ impl Flows {
                     self.start_success_clock(&mut task, ctx.now_ms);
                 }
                 Move::Drop if !task.is_done() => task.assigned = false,
-                Move::CatchUp if self.nodes().has_legacy_rollouts() => {
-                    if self.legacy().must_catch_up_secrets(&instance, &task, node) {
+                Move::CatchUp if self.nodes().replays_old_rollouts() => {
+                    if self.replay().must_catch_up_secrets(&instance, &task, node) {
                         self.release_secrets(&mut task, new_revision);
                     }
                     if instance.must_catch_up(&task, node) {
-                        self.legacy().catch_up(&instance, &mut task, new_revision);
+                        self.replay().catch_up(&instance, &mut task, new_revision);
                     }
                 }
                 Move::AssignPartitions(partitions) => self.assign_partitions(&mut task, partitions, new_revision),

@@ -46,20 +46,20 @@ pub(crate) struct DeploymentRecord {
     /// worker does not roll back on its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) trial: Option<Trial>,
-    /// For `legacy`: whether the task was already failing before the rollout.
+    /// For `replay`: whether the task was already failing before the rollout.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) was_failing: bool,
-    /// For `legacy`: whether the task's previous change of specification had failed.
+    /// For `replay`: whether the task's previous change of specification had failed.
     #[serde(rename = "was_behind", default, skip_serializing_if = "is_default")]
     pub(crate) previous_change_failed: bool,
-    /// For `legacy`: whether the worker had rolled back locally when this deployment was sent.
+    /// For `replay`: whether the worker had rolled back locally when this deployment was sent.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) follows_local_rollback: bool,
     /// An app version that is no longer desired, but that the worker has prepared and may switch to on its own until it
     /// receives this deployment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) withdrawn_version: Option<u32>,
-    /// For `legacy`: whether the rollout has counted a failure of this task while it was staged.
+    /// For `replay`: whether the rollout has counted a failure of this task while it was staged.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failure_counted: bool,
     /// Set if the task switches after its rollout is complete.
@@ -90,7 +90,7 @@ pub(crate) struct CatchUp {
 pub(crate) struct SecretUpdate {
     /// The task revision that carries the values. It identifies the wave, if there is one.
     pub(crate) revision: u64,
-    /// For `legacy`: whether the task was already failing with the previous values.
+    /// For `replay`: whether the task was already failing with the previous values.
     pub(crate) was_failing: bool,
 }
 

@@ -243,7 +243,7 @@ impl Specs<'_> {
 
     /// The specifications that are retained for the next tasks of the workers which had started them.
     pub(crate) fn started(self, instance: &Instance) -> BTreeSet<u32> {
-        if self.nodes.has_legacy_rollouts() {
+        if self.nodes.replays_old_rollouts() {
             return BTreeSet::new();
         }
         instance.started_specs.values().copied().chain(instance.stopped_tasks.values().map(|task| task.spec)).collect()
@@ -251,7 +251,7 @@ impl Specs<'_> {
 
     pub(crate) fn add_first(self, instance: &mut Instance) {
         let Instance { revision, version, .. } = *instance;
-        let chosen_revision = if self.nodes.has_legacy_rollouts() { 0 } else { revision };
+        let chosen_revision = if self.nodes.replays_old_rollouts() { 0 } else { revision };
         let first =
             Specification { secrets: revision, chosen_revision, ..instance.specification(version).into_owned() };
         instance.spec = Some(instance.add_spec(first));

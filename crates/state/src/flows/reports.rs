@@ -5,7 +5,7 @@ mod filter;
 use crate::flows::deployments::failure_message;
 use crate::flows::reports::filter::TaskChange;
 use crate::flows::tasks::Task;
-use crate::flows::{Flows, legacy};
+use crate::flows::{Flows, replay};
 use crate::nodes::registry::stale_epoch_error;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::deployment::{Phase, WaveWait};
@@ -52,7 +52,7 @@ impl Flows {
                     let new_revision = self.nodes().last_revision;
                     let can_stage = self.nodes().can_stage(worker);
                     let keeps_trial =
-                        !self.nodes().has_legacy_rollouts() && self.catalog().knows_versions(&instance, reported);
+                        !self.nodes().replays_old_rollouts() && self.catalog().knows_versions(&instance, reported);
                     self.tasks.modify(&instance, worker, |task| {
                         if task.exclusive || !can_stage {
                             return task.restart_and_fence(new_revision);
@@ -76,11 +76,11 @@ impl Flows {
         if self.level() >= PROBLEMS {
             task.stability.track(task.status.as_ref(), status.as_ref(), now_ms);
         }
-        let failure = if self.nodes().has_legacy_rollouts() {
+        let failure = if self.nodes().replays_old_rollouts() {
             task.apply_status(status);
             task.status.as_ref().filter(|_| task.is_failing()).map(failure_message)
         } else {
-            task.has_been_healthy = legacy::verdict::has_been_healthy(&task, status.as_ref());
+            task.has_been_healthy = replay::verdict::has_been_healthy(&task, status.as_ref());
             task.apply_status(status);
             task.track_kept();
             self.track_running_spec(&mut task);

@@ -205,7 +205,7 @@ impl<'a> Capacity<'a> {
     /// feature level 10.
     fn fixed_ports(self, instance: &Instance, version: u32) -> Vec<u16> {
         match self.apps.flow_of(instance, version) {
-            Some((_, flow)) if !self.nodes.has_legacy_rollouts() => {
+            Some((_, flow)) if !self.nodes.replays_old_rollouts() => {
                 flow.settings.serves.values().filter_map(|served| served.port.parse().ok()).collect()
             }
             _ => Vec::new(),

@@ -42,7 +42,7 @@ pub struct Rollout {
     /// Whether this is a rollback. Retrying a rollback must not reverse it.
     #[serde(rename = "goes_back")]
     pub(crate) is_rollback: bool,
-    /// For `legacy`: whether the tasks being replaced were long-running, unlike those of a job.
+    /// For `replay`: whether the tasks being replaced were long-running, unlike those of a job.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "service")]
     pub(crate) long_running: bool,
@@ -67,7 +67,7 @@ pub struct Rollout {
     /// The number of the target specification; `None` if none is stored, in which case `to` identifies it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) spec: Option<u32>,
-    /// For `legacy`: the specification number of the current wave's tasks, if a secret update has changed the
+    /// For `replay`: the specification number of the current wave's tasks, if a secret update has changed the
     /// rollout's target since the wave started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) wave_spec: Option<u32>,
@@ -95,7 +95,7 @@ pub struct Rollout {
     /// Whether a restore has failed it. Unlike after another failure, the tasks that it has moved stay where they are.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_interrupted: bool,
-    /// For `legacy`: whether this retries tasks after an automatic rollback.
+    /// For `replay`: whether this retries tasks after an automatic rollback.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) follows_auto_rollback: bool,
     /// The task that `reason` is about.

@@ -49,7 +49,7 @@ impl Flows {
                 if self.nodes().has_deployments() {
                     self.roll_out_secret(ctx, &before, secret, (SecretRolloutKind::Put, Some(version)));
                 } else {
-                    self.legacy_mut().advance_pins(ctx, secret, version);
+                    self.replay_mut().advance_pins(ctx, secret, version);
                 }
             }
             SecretCommand::Revoke { secret, value } => {
@@ -65,7 +65,7 @@ impl Flows {
     /// Removes old secret values that neither a task nor a rollback needs.
     pub(crate) fn prune_secrets(&mut self) {
         if !self.nodes().has_deployments() {
-            return self.legacy_mut().prune_unpinned_secrets();
+            return self.replay_mut().prune_unpinned_secrets();
         }
         if !self.secrets.has_history() {
             return;
@@ -156,7 +156,7 @@ impl Flows {
         if self.nodes().has_deployments() {
             after.roll_out_secret(ctx, self, secret, (SecretRolloutKind::Remove, None));
         } else {
-            after.legacy_mut().advance_pins(ctx, secret, version);
+            after.replay_mut().advance_pins(ctx, secret, version);
             after.refresh_secrets(ctx, self, &workers);
         }
         Ok(after)

@@ -298,7 +298,7 @@ impl Flows {
     /// Has the worker replace a task's process, or start a task that has exited or was stopped.
     pub(crate) fn restart_task(&mut self, ctx: ApplyContext, id: &TaskId) -> Outcome {
         let mut task = self.find_task(id)?.clone();
-        if task.stop == Some(StopState::Requested) && !self.nodes().has_legacy_rollouts() {
+        if task.stop == Some(StopState::Requested) && !self.nodes().replays_old_rollouts() {
             self.record_started_spec(&task.instance, task.node);
         }
         let instance = self.instances.find_active(&task.instance)?;

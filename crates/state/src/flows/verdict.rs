@@ -3,7 +3,7 @@
 use crate::flows::catalog::Catalog;
 use crate::flows::tables::Instances;
 use crate::flows::tasks::Task;
-use crate::flows::{Flows, legacy};
+use crate::flows::{Flows, replay};
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::{Cause, Lifetime, Verdict};
@@ -28,7 +28,7 @@ impl Verdicts<'_> {
             return verdict;
         }
         let restart = self.catalog.running_settings(task).map(|settings| settings.restart).unwrap_or_default();
-        legacy::verdict::derive(task, self.catalog.lifetime(task), restart, age_ms)
+        replay::verdict::derive(task, self.catalog.lifetime(task), restart, age_ms)
     }
 
     /// Why the task's desired specification does not work on its worker: it cannot be prepared, it was rolled back

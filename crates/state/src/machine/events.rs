@@ -46,8 +46,8 @@ impl State {
             let (workers, names) = named_labels(command);
             self.flows.roll_out_labels(ctx, &before, (workers, &names));
         }
-        if before.nodes().has_legacy_rollouts() && !self.flows.nodes().has_legacy_rollouts() {
-            self.flows.legacy_mut().convert_rollouts(ctx);
+        if before.nodes().replays_old_rollouts() && !self.flows.nodes().replays_old_rollouts() {
+            self.flows.replay_mut().convert_rollouts(ctx);
         }
         if before.auth.nodes.level() < STORED_SETTINGS && level >= STORED_SETTINGS {
             self.queue.keep_earlier_settings();
@@ -107,7 +107,7 @@ impl State {
                 self.flows.refresh_secrets(ctx, before, &[*node]);
             }
             Command::SetLevel { .. } if self.flows.nodes().has_deployments() && !before.nodes().has_deployments() => {
-                self.flows.legacy_mut().unpin_secrets(ctx, before)
+                self.flows.replay_mut().unpin_secrets(ctx, before)
             }
             _ => (),
         }

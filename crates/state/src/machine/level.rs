@@ -12,7 +12,7 @@ use crate::command::Command;
 use crate::machine::State;
 use crate::nodes::record::{ControlNode, Node};
 use longshore_wire::level::{FLEET, FLOOR, PIN_KEY, WORKER_LEVELS};
-use longshore_wire::{Code, Failure, NodeId, RequestId, Role, legacy};
+use longshore_wire::{Code, Failure, NodeId, RequestId, Role, replay};
 
 impl State {
     /// Checks that the cluster's feature level allows a command to enter the log.
@@ -26,7 +26,7 @@ impl State {
         if needed <= level {
             return Ok(());
         }
-        let requirement = legacy::needs_feature_level(needed);
+        let requirement = replay::needs_feature_level(needed);
         if self.is_level_pinned() {
             let message = format!(
                 "{requirement}, and an operator has pinned the cluster at level {level}; unpin it with `longshore cluster level --release`"

@@ -108,8 +108,8 @@ impl Nodes {
         self.level() >= SAFE_CHANGES
     }
 
-    /// Whether the cluster's feature level is below 10, so that the rules of `flows::legacy` apply.
-    pub(crate) fn has_legacy_rollouts(&self) -> bool {
+    /// Whether the cluster's feature level is below 10, so that the rules of `flows::replay` apply.
+    pub(crate) fn replays_old_rollouts(&self) -> bool {
         self.level() < PLANNED_ROLLOUTS
     }
 

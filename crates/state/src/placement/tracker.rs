@@ -86,7 +86,7 @@ impl InstanceTracker {
         if changed.is_empty() {
             return Vec::new();
         }
-        let is_legacy = state.flows.nodes().has_legacy_rollouts();
+        let is_legacy = state.flows.nodes().replays_old_rollouts();
         let mut moves = Vec::new();
         let placing = instance.for_placement();
         // While a rollout moves tasks, its waves add them instead.
@@ -129,7 +129,7 @@ impl InstanceTracker {
                 Some(task) if !fits && task.should_run() && !task.is_done() => moves.push((id, Move::Drop)),
                 _ if !is_legacy => (),
                 Some(task) if fits && instance.must_catch_up(task, node) => moves.push((id, Move::CatchUp)),
-                Some(task) if state.flows.legacy().must_catch_up_secrets(instance, task, node) => {
+                Some(task) if state.flows.replay().must_catch_up_secrets(instance, task, node) => {
                     moves.push((id, Move::CatchUp))
                 }
                 _ => (),

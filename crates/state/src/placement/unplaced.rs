@@ -13,7 +13,7 @@ use crate::flows::restore::adoption_reason;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
-use longshore_wire::legacy;
+use longshore_wire::replay;
 
 /// The tasks or partitions of an instance that are not assigned to any worker yet, and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub enum UnplacedCause {
 impl Unplaced {
     fn new(count: usize, cause: UnplacedCause, reason: String) -> Self {
         debug_assert_eq!(
-            legacy::is_no_worker_reason(&reason),
+            replay::is_no_worker_reason(&reason),
             cause == UnplacedCause::NoWorker,
             "the reason text contradicts its cause code, so older CLI releases would misclassify it: {reason}"
         );
@@ -218,9 +218,9 @@ impl State {
         let reasons: Vec<String> =
             reasons.iter().filter(|(count, _)| *count > 0).map(|(count, reason)| format!("{count} {reason}")).collect();
         if reasons.is_empty() {
-            legacy::CLUSTER_HAS_NO_WORKER.to_owned()
+            replay::CLUSTER_HAS_NO_WORKER.to_owned()
         } else {
-            legacy::no_worker_fits(&reasons.join(", "))
+            replay::no_worker_fits(&reasons.join(", "))
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::record::{Action, Attempt, Counts, End, Entry, Machine, OutputTail, Phase, Request, Target, TargetState};
 use super::{
-    Clearance, Job, Queue, QueueCommand, Usage, events, is_past_retention, legacy, must_expire, not_found, reboots,
+    Clearance, Job, Queue, QueueCommand, Usage, events, is_past_retention, must_expire, not_found, reboots, replay,
 };
 use crate::auth::Auth;
 use crate::event::{CLUSTER_ACTOR, NewEvent};
@@ -165,7 +165,7 @@ impl QueueUpdate<'_> {
             Some(cleared) => {
                 cleared.workers(nodes).any(|id| id != job.worker && self.queue.reboot_of(nodes, id).is_some())
             }
-            None => legacy::is_neighbour_rebooting(self.queue, nodes, job.worker),
+            None => replay::is_neighbour_rebooting(self.queue, nodes, job.worker),
         };
         let must_wait = || is_neighbour_rebooting() || self.queue.awaits_control_node(nodes, job.worker, controls);
         let is_due = |entry: &&Entry| {
@@ -259,7 +259,7 @@ impl QueueUpdate<'_> {
             format!("not started, because it has failed on {} of the same site", nodes.node_name(failed.worker));
         let mut spared: Vec<NodeId> = match clearance {
             Some(clearance) => clearance.workers(nodes).collect(),
-            None => entry.targets.keys().copied().filter(|id| legacy::share_site(nodes, failed.worker, *id)).collect(),
+            None => entry.targets.keys().copied().filter(|id| replay::share_site(nodes, failed.worker, *id)).collect(),
         };
         spared.retain(|worker| entry.target(*worker).is_some_and(|target| target.phase == Phase::Waiting));
         for worker in spared {

@@ -151,7 +151,7 @@ impl<'a> ReportFilter<'a> {
             schedule.lost_runs = 0;
         }
         if let Some(reported) = &mut status.deployment {
-            if self.nodes.has_legacy_rollouts() {
+            if self.nodes.replays_old_rollouts() {
                 reported.verdict = None;
                 reported.impairment = None;
                 reported.lacks_time_zone = false;

@@ -12,7 +12,7 @@ use longshore_wire::{Code, Failure, NodeId, ShortId};
 impl Flows {
     /// Makes the plans stale that were made for an instance until now.
     pub(crate) fn outdate_plans(&mut self, ctx: ApplyContext, name: &str) {
-        if !self.nodes().has_legacy_rollouts() {
+        if !self.nodes().replays_old_rollouts() {
             let revision = self.next_revision(ctx);
             self.instances.modify(name, |instance| instance.plan_revision = revision);
         }
@@ -101,7 +101,7 @@ impl Flows {
         self.check_runnable(&instance, to)?;
         let mut rollout = self.new_rollout(ctx, &instance, to, UpgradeOptions::default());
         rollout.is_retry = purpose == Purpose::Retry;
-        self.legacy().inherit_legacy_rollback(&instance, &mut rollout);
+        self.replay().inherit_rollback(&instance, &mut rollout);
         if let Some(first_revision) = self.catch_ups().open_series(&instance, to) {
             rollout.first_revision = first_revision;
         }

@@ -148,7 +148,7 @@ impl Flows {
             revision,
             first_revision: instance.unfinished_rollout().map_or(revision, |last| last.first_revision),
             is_rollback: false,
-            long_running: self.legacy().replaces_long_running_tasks(instance),
+            long_running: self.replay().replaces_long_running_tasks(instance),
             to: instance.specification(to).version,
             options,
             state: RolloutState::Running,

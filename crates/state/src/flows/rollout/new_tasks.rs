@@ -49,7 +49,7 @@ impl NewTasks<'_> {
     /// Gives a task that its worker does not have yet the specification that it must keep, its local rollback, and its
     /// turn in the unfinished rollout.
     pub(crate) fn initialize(self, instance: &Instance, task: &mut Task) {
-        if self.nodes.has_legacy_rollouts() {
+        if self.nodes.replays_old_rollouts() {
             return;
         }
         if let Some(number) =
@@ -138,7 +138,7 @@ impl NewTasks<'_> {
     /// The rollout whose tasks may be ahead of the instance's specification.
     fn forward_rollout(self, instance: &Instance) -> Option<&Rollout> {
         let rollout =
-            if self.nodes.has_legacy_rollouts() { instance.running_rollout() } else { instance.unfinished_rollout() };
+            if self.nodes.replays_old_rollouts() { instance.running_rollout() } else { instance.unfinished_rollout() };
         rollout.filter(|rollout| !rollout.is_rollback)
     }
 }
@@ -187,7 +187,7 @@ impl Flows {
 
     /// Passes the specifications that a removed worker had started on to its successor, if one gets its data.
     pub(crate) fn move_started_specs(&mut self, old: NodeId, new: Option<NodeId>) {
-        if self.nodes().has_legacy_rollouts() {
+        if self.nodes().replays_old_rollouts() {
             return;
         }
         let affected = self

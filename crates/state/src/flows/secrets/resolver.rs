@@ -2,7 +2,7 @@
 //!
 //! A task gets the newest value for its worker, with two exceptions: it keeps its previous value until its wave
 //! (`rollout`), and it skips values that an operator has withdrawn from its instance. Below feature level 9, the
-//! task's specification decides instead (`legacy`).
+//! task's specification decides instead (`replay`).
 
 use crate::auth::Auth;
 use crate::auth::credentials::Holder;

@@ -5,8 +5,8 @@
 
 use crate::flows::Flows;
 use crate::flows::deployments::SecretUpdate;
-use crate::flows::legacy::WaveResult;
 use crate::flows::record::Instance;
+use crate::flows::replay::WaveResult;
 use crate::flows::rollout::{Rollout, RolloutState, Turn};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
@@ -320,8 +320,8 @@ impl Flows {
             self.take_over_turns(&instance, &mut new.rollout);
         }
         instance.secret_rollout = Some(new);
-        if self.nodes().has_legacy_rollouts() {
-            return self.legacy_mut().end_secret_wave(ctx, instance, &WaveResult::default());
+        if self.nodes().replays_old_rollouts() {
+            return self.replay_mut().end_secret_wave(ctx, instance, &WaveResult::default());
         }
         self.instances.modify(&instance.name.clone(), |stored| *stored = instance);
     }
@@ -444,7 +444,7 @@ impl Flows {
     /// of a credential, or a label that does not travel in waves.
     pub(crate) fn refresh_secrets(&mut self, ctx: ApplyContext, before: &Self, workers: &[NodeId]) {
         if !self.nodes().has_deployments() {
-            return self.legacy_mut().refresh_pinned_secrets(ctx, before, workers);
+            return self.replay_mut().refresh_pinned_secrets(ctx, before, workers);
         }
         let tasks = workers.iter().flat_map(|worker| self.tasks.desired_on(*worker));
         for mut task in tasks.filter(|task| !task.is_done() && !task.unconfirmed).cloned().collect::<Vec<_>>() {

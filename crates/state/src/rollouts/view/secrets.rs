@@ -21,7 +21,7 @@ impl RolloutView<'_> {
             None if flows.verdicts().fails_with_values(task) && self.waves.is_none() => {
                 flows.resolver().awaits_secrets(task) && !node.is_disconnected()
             }
-            None => flows.legacy().must_catch_up_secrets(self.instance, task, node),
+            None => flows.replay().must_catch_up_secrets(self.instance, task, node),
         };
         if is_due && (!self.holds_values_back(task) || flows.resolver().has_erased_secret(task)) {
             Need::Change
@@ -90,7 +90,7 @@ impl RolloutView<'_> {
 
     pub(super) fn is_catching_up_secrets(&self, task: &Task, node: &Node) -> bool {
         let flows = &self.state.flows;
-        flows.legacy().must_catch_up_secrets(self.instance, task, node)
+        flows.replay().must_catch_up_secrets(self.instance, task, node)
             && !self.holds_values_back(task)
             && flows.catch_ups().halted_rollout(self.instance, RolloutSubject::Secrets).is_none()
     }

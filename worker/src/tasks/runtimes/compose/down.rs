@@ -107,7 +107,7 @@ impl Project {
         let mut removed = Ok(());
         for _ in 0..MAX_REMOVAL_ROUNDS {
             self.stop_containers(deadline, None).await?;
-            // Without `v=true`: an anonymous volume of the engine may have data that `legacy` has not moved yet.
+            // Without `v=true`: an anonymous volume of the engine may have data that `engine_volumes` has not moved yet.
             let paths = Vec::from_iter(self.containers().await?.iter().map(|it| format!("/containers/{}", it.id)));
             if paths.is_empty() {
                 self.remove_volumes().await?;

@@ -3,9 +3,9 @@
 use super::WaveResult;
 use super::next_wave::Wave;
 use crate::flows::deployments::{CatchUp, DeploymentRecord, SwitchPolicy};
-use crate::flows::legacy::{LegacyCommands, LegacyRules};
 use crate::flows::options::Distribution;
 use crate::flows::record::Instance;
+use crate::flows::replay::{ReplayCommands, ReplayRules};
 use crate::flows::rollout::{CanaryPhase, Rollout, RolloutState};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
@@ -26,7 +26,7 @@ enum Switch {
     InLaterWave,
 }
 
-impl LegacyCommands<'_> {
+impl ReplayCommands<'_> {
     /// Records the result of a rollout wave, then starts the next wave, or completes or fails the rollout.
     pub(crate) fn end_wave(&mut self, ctx: ApplyContext, result: &WaveResult) -> Outcome {
         let name = &result.instance;
@@ -88,7 +88,7 @@ impl LegacyCommands<'_> {
 
     /// Fails the rollout, holds it, starts its next wave, or completes it.
     fn advance_rollout(&mut self, instance: &Instance, rollout: &mut Rollout) {
-        let wave = self.flows.legacy().next_wave(instance, rollout);
+        let wave = self.flows.replay().next_wave(instance, rollout);
         let is_testing = rollout.canary_phase == Some(CanaryPhase::Testing);
         let is_over = wave.len() == 0 && !wave.is_waiting;
         // Tasks that were failing before do not stop a rollout, but they cannot show that its target works either.
@@ -96,7 +96,7 @@ impl LegacyCommands<'_> {
         let all_failed = (is_over || is_testing)
             && rollout.succeeded == 0
             && has_failures
-            && (is_testing || !self.flows.legacy().already_works(instance, rollout));
+            && (is_testing || !self.flows.replay().already_works(instance, rollout));
         if rollout.failures > rollout.max_failures() || all_failed {
             rollout.state = RolloutState::Failed;
         } else if self.flows.rollout_wait_reason(instance, rollout).is_none() {
@@ -156,8 +156,8 @@ impl LegacyCommands<'_> {
             } else {
                 (task.is_down(), task.phase().is_some_and(Phase::is_failure))
             };
-            let is_retry = self.flows.legacy().must_force_restart(instance, rollout, &task);
-            let record = self.flows.legacy().deploy(instance, &mut task, (to, revision), switch);
+            let is_retry = self.flows.replay().must_force_restart(instance, rollout, &task);
+            let record = self.flows.replay().deploy(instance, &mut task, (to, revision), switch);
             record.was_failing = was_failing;
             record.previous_change_failed = previous_change_failed;
             // The worker may switch alone while it is offline.
@@ -202,7 +202,7 @@ impl LegacyCommands<'_> {
     }
 }
 
-impl LegacyRules<'_> {
+impl ReplayRules<'_> {
     /// Whether an earlier rollout has left a working task on this rollout's new target, which then needed no wave.
     fn already_works(self, instance: &Instance, rollout: &Rollout) -> bool {
         let target = instance.specification(rollout.spec());

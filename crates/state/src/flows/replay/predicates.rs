@@ -1,8 +1,8 @@
 //! Infers a task's place in a rollout, and whether it is failing, from its counters and its last report.
 
 use super::WaveResult;
-use crate::flows::legacy::LegacyRules;
 use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::replay::ReplayRules;
 use crate::flows::rollout::{CanaryPhase, Rollout, RolloutState};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
@@ -106,7 +106,7 @@ impl Task {
     }
 }
 
-impl LegacyRules<'_> {
+impl ReplayRules<'_> {
     /// Whether an immediate exit with code 0 counts as a failure in this rollout. `restart.policy = "never"` declares a
     /// job, for which it does not.
     pub(super) fn must_keep_running(self, instance: &Instance, rollout: &Rollout) -> bool {
@@ -126,7 +126,7 @@ impl LegacyRules<'_> {
     /// already have replaced all running tasks.
     pub(in crate::flows) fn replaces_long_running_tasks(self, instance: &Instance) -> bool {
         self.flows.level() >= DURABLE_WORKERS
-            && self.flows.nodes().has_legacy_rollouts()
+            && self.flows.nodes().replays_old_rollouts()
             && (instance.unfinished_rollout().is_some_and(|last| last.long_running) || self.is_long_running(instance))
     }
 

@@ -2,10 +2,10 @@
 
 use super::WaveResult;
 use crate::flows::instances::check_settings;
-use crate::flows::legacy::{LegacyCommands, LegacyRules};
 use crate::flows::numbered_specs::Specification;
 use crate::flows::options::{Canary, RolloutOverrides, UpgradeOptions, UpgradeTarget, WindowChange};
 use crate::flows::record::Instance;
+use crate::flows::replay::{ReplayCommands, ReplayRules};
 use crate::flows::rollout::{CanaryPhase, Rollout, RolloutState, Update};
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::{Code, Failure};
@@ -21,7 +21,7 @@ struct Request<'a> {
     retries_tasks: bool,
 }
 
-impl LegacyCommands<'_> {
+impl ReplayCommands<'_> {
     /// Starts a rollout of an instance to another app version, or a rollback to its previous specification.
     pub(crate) fn upgrade(
         &mut self,
@@ -40,7 +40,7 @@ impl LegacyCommands<'_> {
         let to = match target {
             UpgradeTarget::Previous => instance.rollback_spec(),
             _ => self.flows.apps.resolve_version(&instance, target).map(|version| {
-                let added = self.flows.legacy().added_secrets(&instance, version);
+                let added = self.flows.replay().added_secrets(&instance, version);
                 instance.find_or_add_spec(added, Specification { version, ..instance.base_spec() })
             }),
         };
@@ -74,7 +74,7 @@ impl LegacyCommands<'_> {
         if update.changes_settings() && !update.changes_spec() && !overrides.now {
             self.flows.instances.modify(name, |stored| *stored = instance);
         } else {
-            let added = self.flows.legacy().added_secrets(&instance, desired.version);
+            let added = self.flows.replay().added_secrets(&instance, desired.version);
             let to = instance.find_or_add_spec(added, desired);
             let request =
                 Request { to, options: update.options, overrides, is_rollback: false, retries_tasks: overrides.now };
@@ -103,7 +103,7 @@ impl LegacyCommands<'_> {
             rollout.options = options;
             rollout.now |= overrides.now;
             let rollout = rollout.clone();
-            self.flows.legacy().record_protection(&mut instance, &rollout);
+            self.flows.replay().record_protection(&mut instance, &rollout);
         } else if instance.unfinished_rollout().is_some() || to != instance.spec() || has_tasks_to_retry {
             self.flows.check_target(&instance, to)?;
             // A rollback may overcommit a worker: refusing it would leave a faulty version running.
@@ -113,13 +113,13 @@ impl LegacyCommands<'_> {
             let canary = if is_rollback {
                 None
             } else {
-                self.flows.legacy().choose_canary(&instance, to, overrides.canary.as_ref())?
+                self.flows.replay().choose_canary(&instance, to, overrides.canary.as_ref())?
             };
             let canary_phase = canary.as_ref().map(|_| CanaryPhase::Testing);
             let rollout = self.flows.new_rollout(ctx, &instance, to, options);
             let is_retry = to == instance.spec() && instance.unfinished_rollout().is_none_or(|last| last.is_retry);
             let rollout = Rollout { is_rollback, is_retry, canary, canary_phase, now: overrides.now, ..rollout };
-            self.flows.legacy().record_protection(&mut instance, &rollout);
+            self.flows.replay().record_protection(&mut instance, &rollout);
             return self.start_rollout(ctx, instance, rollout);
         }
         self.flows.instances.modify(&instance.name.clone(), |stored| *stored = instance);
@@ -143,7 +143,7 @@ impl LegacyCommands<'_> {
     }
 }
 
-impl LegacyRules<'_> {
+impl ReplayRules<'_> {
     /// Stores in a rollout's target specification whether workers that miss the rollout roll back locally on failure,
     /// and whether they ignore the maintenance window.
     fn record_protection(self, instance: &mut Instance, rollout: &Rollout) {

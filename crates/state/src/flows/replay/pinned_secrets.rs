@@ -2,10 +2,10 @@
 //! specification. An old log must replay by these rules. `unpin_secrets` converts to the current ones.
 
 use crate::flows::Flows;
-use crate::flows::legacy::{LegacyCommands, LegacyRules};
 use crate::flows::numbered_specs::Specification;
 use crate::flows::options::UpgradeOptions;
 use crate::flows::record::Instance;
+use crate::flows::replay::{ReplayCommands, ReplayRules};
 use crate::flows::rollout::{Rollout, RolloutState};
 use crate::flows::secrets::{SecretResolver, SecretRollout, SecretRolloutKind};
 use crate::flows::tasks::Task;
@@ -32,7 +32,7 @@ impl<'a> SecretResolver<'a> {
     }
 }
 
-impl LegacyRules<'_> {
+impl ReplayRules<'_> {
     /// Pins, at the current revision, the secrets that `version` declares and the instance's base specification does
     /// not.
     pub(in crate::flows) fn added_secrets(self, instance: &Instance, version: u32) -> BTreeMap<String, u64> {
@@ -74,7 +74,7 @@ impl LegacyRules<'_> {
     }
 }
 
-impl LegacyCommands<'_> {
+impl ReplayCommands<'_> {
     /// Rolls out a secret's new version to every instance that declares the secret and is pinned to an older one.
     pub(in crate::flows) fn advance_pins(&mut self, ctx: ApplyContext, secret: &SecretName, version: u64) {
         let outdated = self.flows.instances.active().filter(|instance| {
@@ -158,7 +158,7 @@ impl LegacyCommands<'_> {
         secrets.prune(|app, name| {
             pin_cache
                 .entry((app.to_owned(), name.to_owned()))
-                .or_insert_with(|| self.flows.legacy().pins_of(app, name))
+                .or_insert_with(|| self.flows.replay().pins_of(app, name))
                 .clone()
         });
         self.flows.secrets = secrets;
@@ -169,11 +169,11 @@ impl LegacyCommands<'_> {
     pub(crate) fn unpin_secrets(&mut self, ctx: ApplyContext, before: &Flows) {
         for mut instance in before.instances.active().filter(|instance| instance.spec.is_some()).cloned() {
             let target = instance.unfinished_rollout().map_or(instance.spec(), Rollout::spec);
-            instance.withdrawn_secrets = self.flows.legacy().versions_above_pins(&instance, target);
+            instance.withdrawn_secrets = self.flows.replay().versions_above_pins(&instance, target);
             let replaced =
                 if instance.unfinished_rollout().is_some() { Some(instance.spec()) } else { instance.previous_spec() };
             let replaced = replaced.unwrap_or(target);
-            let rollback_withdraws = self.flows.legacy().versions_above_pins(&instance, replaced);
+            let rollback_withdraws = self.flows.replay().versions_above_pins(&instance, replaced);
             let changes_only_secrets = replaced != target
                 && instance.specification(replaced).eq_ignoring_secrets(&instance.specification(target));
             let declared = self.flows.apps.declared_secrets(&instance, instance.specification(target).version);

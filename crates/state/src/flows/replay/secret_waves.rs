@@ -1,14 +1,14 @@
 //! The waves of a secret rollout at feature level 9.
 
 use super::WaveResult;
-use crate::flows::legacy::{LegacyCommands, LegacyRules};
 use crate::flows::record::{DesiredInstanceState, Instance};
+use crate::flows::replay::{ReplayCommands, ReplayRules};
 use crate::flows::rollout::RolloutState;
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
 use crate::outcome::ApplyContext;
 
-impl LegacyCommands<'_> {
+impl ReplayCommands<'_> {
     /// Records the result of a secret wave, then starts the next wave, or completes or fails the rollout.
     pub(crate) fn end_secret_wave(&mut self, ctx: ApplyContext, mut instance: Instance, result: &WaveResult) {
         let Some(mut current) = instance.secret_rollout.clone() else { return };
@@ -49,7 +49,7 @@ impl LegacyCommands<'_> {
     }
 }
 
-impl LegacyRules<'_> {
+impl ReplayRules<'_> {
     /// Whether a task that has missed a secret rollout must get its values now.
     pub(crate) fn must_catch_up_secrets(self, instance: &Instance, task: &Task, node: &Node) -> bool {
         let is_left_to_rollout = instance.secret_rollout.as_ref().is_some_and(|last| match last.rollout.state {

@@ -47,23 +47,23 @@ pub struct WaveResult {
 
 /// Reads the state by the frozen rules.
 #[derive(Clone, Copy)]
-pub(crate) struct LegacyRules<'a> {
+pub(crate) struct ReplayRules<'a> {
     flows: &'a Flows,
 }
 
 impl Flows {
-    pub(crate) const fn legacy(&self) -> LegacyRules<'_> {
-        LegacyRules { flows: self }
+    pub(crate) const fn replay(&self) -> ReplayRules<'_> {
+        ReplayRules { flows: self }
     }
 }
 
 /// Changes the state by the frozen rules.
-pub(crate) struct LegacyCommands<'a> {
+pub(crate) struct ReplayCommands<'a> {
     flows: &'a mut Flows,
 }
 
 impl Flows {
-    pub(crate) const fn legacy_mut(&mut self) -> LegacyCommands<'_> {
-        LegacyCommands { flows: self }
+    pub(crate) const fn replay_mut(&mut self) -> ReplayCommands<'_> {
+        ReplayCommands { flows: self }
     }
 }

@@ -1,9 +1,9 @@
 //! Canaries: the first wave of a rollout is chosen by the operator, and the rest waits for a promotion.
 
 use super::WaveResult;
-use crate::flows::legacy::{LegacyCommands, LegacyRules};
 use crate::flows::options::Canary;
 use crate::flows::record::Instance;
+use crate::flows::replay::{ReplayCommands, ReplayRules};
 use crate::flows::rollout::{CanaryPhase, Rollout};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
@@ -12,7 +12,7 @@ use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::{Code, Failure};
 
-impl<'a> LegacyRules<'a> {
+impl<'a> ReplayRules<'a> {
     /// Chooses the canary of a new rollout to `to`: the requested one, or else that of a rollout which was never
     /// promoted, or else the stored one. A rollout that restarts no task has nothing to test.
     pub(super) fn choose_canary(
@@ -83,7 +83,7 @@ impl<'a> LegacyRules<'a> {
 
     /// For a rollout that waits for `flow promote`: why its canaries no longer show that the target works; `None` if
     /// they still do.
-    pub(crate) fn legacy_canary_problem(self, instance: &Instance, rollout: &Rollout) -> Option<String> {
+    pub(crate) fn canary_problem(self, instance: &Instance, rollout: &Rollout) -> Option<String> {
         let tested: Vec<&Task> = self.tested_canaries(instance, rollout).collect();
         let others =
             self.flows.placed_tasks(instance).map(|(task, _)| task).filter(|task| task.spec() == rollout.spec());
@@ -108,7 +108,7 @@ impl<'a> LegacyRules<'a> {
     }
 }
 
-impl LegacyCommands<'_> {
+impl ReplayCommands<'_> {
     /// Continues a rollout that waits for `flow promote` after its canaries. Unless `force` is set, the canaries must
     /// still work.
     pub(crate) fn promote(&mut self, ctx: ApplyContext, name: &str, force: bool) -> Outcome {
@@ -119,7 +119,7 @@ impl LegacyCommands<'_> {
             );
             return Err(Failure::new(Code::Conflict, message));
         };
-        if !force && let Some(problem) = self.flows.legacy().legacy_canary_problem(instance, rollout) {
+        if !force && let Some(problem) = self.flows.replay().canary_problem(instance, rollout) {
             let message = format!(
                 "cannot promote '{name}': {problem}; run `longshore flow rollback {name}`, or promote with --force"
             );

@@ -107,7 +107,7 @@ impl Evaluator<'_> {
         if state.rollout_wait_reason(instance, rollout).is_some() {
             return None;
         }
-        let must_keep_running = state.legacy().must_keep_running(instance, rollout);
+        let must_keep_running = state.replay().must_keep_running(instance, rollout);
         let criteria = Criteria { must_keep_running, ..Criteria::new(state, instance, rollout, rollout.to)? };
         let mut result = WaveResult::for_wave(instance, rollout);
         let mut is_undecided = false;
@@ -149,7 +149,7 @@ impl Evaluator<'_> {
         }
         let is_empty = result == WaveResult::for_wave(instance, rollout)
             && !state.tasks.of_instance(&instance.name).any(|task| rollout.is_in_wave(task));
-        let must_wait = is_undecided || (is_empty && state.legacy().is_rollout_idle(instance, rollout));
+        let must_wait = is_undecided || (is_empty && state.replay().is_rollout_idle(instance, rollout));
         (!must_wait).then_some(result)
     }
 

@@ -1,9 +1,9 @@
 //! Chooses the tasks of a rollout's next wave. Nothing here changes the state.
 
 use crate::flows::Flows;
-use crate::flows::legacy::LegacyRules;
 use crate::flows::numbered_specs::Specification;
 use crate::flows::record::Instance;
+use crate::flows::replay::ReplayRules;
 use crate::flows::rollout::{CanaryPhase, Rollout, TargetPlacement};
 use crate::flows::tasks::Task;
 use longshore_wire::NodeId;
@@ -39,7 +39,7 @@ impl Wave {
     }
 }
 
-impl LegacyRules<'_> {
+impl ReplayRules<'_> {
     /// Chooses the next wave. Unhealthy tasks are replaced first. Healthy tasks are removed last, after the target has
     /// been tried wherever possible.
     pub(super) fn next_wave(self, instance: &Instance, rollout: &Rollout) -> Wave {
@@ -150,7 +150,7 @@ struct Review<'a> {
 
 impl<'a> Review<'a> {
     fn new(flows: &'a Flows, instance: &'a Instance, rollout: &'a Rollout, target: &'a Specification) -> Self {
-        let may_complete = !(rollout.long_running && flows.legacy().must_keep_running(instance, rollout));
+        let may_complete = !(rollout.long_running && flows.replay().must_keep_running(instance, rollout));
         Self { flows, instance, rollout, target, may_complete }
     }
 
@@ -215,7 +215,7 @@ impl<'a> Review<'a> {
             && !task.leased
             && self.flows.nodes().can_stage(task.node)
             && !is_due
-            && !self.flows.legacy().must_force_restart(self.instance, self.rollout, task)
+            && !self.flows.replay().must_force_restart(self.instance, self.rollout, task)
     }
 }
 

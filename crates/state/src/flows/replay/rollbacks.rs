@@ -1,7 +1,7 @@
 //! Below feature level 12 a specification does not record its failure, so the rollouts remember an automatic rollback.
 
-use crate::flows::legacy::LegacyRules;
 use crate::flows::record::Instance;
+use crate::flows::replay::ReplayRules;
 use crate::flows::rollout::{Rollout, RolloutState};
 use longshore_wire::level::{CATCH_UP_WAVES, GATE};
 
@@ -11,9 +11,9 @@ impl Rollout {
     }
 }
 
-impl LegacyRules<'_> {
+impl ReplayRules<'_> {
     /// Passes that knowledge on to a rollout that only retries tasks.
-    pub(crate) fn inherit_legacy_rollback(self, instance: &Instance, next: &mut Rollout) {
+    pub(crate) fn inherit_rollback(self, instance: &Instance, next: &mut Rollout) {
         next.follows_auto_rollback =
             next.is_retry && (CATCH_UP_WAVES..GATE).contains(&self.flows.level()) && instance.is_rolled_back();
     }

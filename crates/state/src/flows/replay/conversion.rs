@@ -1,14 +1,14 @@
 //! Converts all rollouts when the cluster reaches feature level 10. No task gets another revision or attempt, because a
 //! higher one would retry a version that its worker has rolled back.
 
-use crate::flows::legacy::LegacyCommands;
 use crate::flows::record::Instance;
+use crate::flows::replay::ReplayCommands;
 use crate::flows::rollout::{Baseline, Rollout, RolloutState, Turn, TurnResult};
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
 use longshore_wire::task::TaskState;
 
-impl LegacyCommands<'_> {
+impl ReplayCommands<'_> {
     pub(crate) fn convert_rollouts(&mut self, ctx: ApplyContext) {
         let update = self.flows.next_revision(ctx);
         for mut instance in
