@@ -71,8 +71,5 @@ responses! {
         /// The path at which the file was written.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub path: Option<String>,
-        /// A warning about options that the worker's older release does not support.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        pub warning: Option<String>,
     }
 }

@@ -4,10 +4,7 @@ mod changes;
 mod convergence;
 mod rollouts;
 
-pub use changes::{
-    FailedChange, FailedChanges, InstancePlan, OutdatedSecret, Protection, RollbackPreview, SecretPlan,
-    UnprotectedWorkers,
-};
+pub use changes::{FailedChange, FailedChanges, InstancePlan, OutdatedSecret, RollbackPreview, SecretPlan};
 pub use convergence::{Convergence, GateReason, Unsettled, UnsettledReason, Wait};
 pub use rollouts::{
     FailedRollout, PromoteRollout, Rollout, RolloutKind, RolloutOptions, RolloutState, SecretOperation, StartRollout,
@@ -265,8 +262,6 @@ responses! {
         pub failed_changes: Option<FailedChanges>,
         /// Set if a task is blocked or has a backlog, or if the instance has lost events.
         pub delivery: Option<InstanceDelivery>,
-        /// The workers whose release lacks a protection that the instance would otherwise have, if there are any.
-        pub unprotected: Option<UnprotectedWorkers>,
         /// What the request changes. Present in the response to an upgrade, update, rollback or promotion.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub plan: Option<InstancePlan>,
@@ -465,6 +460,8 @@ enums! {
         Standby,
         /// The worker is not connected.
         NotConnected,
+        /// The worker runs a release before 0.9.0.
+        Outdated,
         /// Only the worker itself reports the label `per`.
         MissingLabel,
         /// For an instance on all workers: the task's reservation does not fit.

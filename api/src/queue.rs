@@ -1,4 +1,4 @@
-//! The queue: commands, files, settings and reboots that wait for their workers, and the stored outcomes.
+//! The queue: commands, files, settings, reboots and upgrades that wait for their workers, and the stored outcomes.
 
 use crate::files::SendFile;
 use crate::instances::{GateReason, Window};
@@ -7,7 +7,9 @@ use crate::{Consistency, ReadQuery};
 use std::collections::BTreeMap;
 
 routes! {
-    /// Queues a command, a file, settings or a reboot. Each selected worker gets it at most once, when it is connected.
+    /// Queues a command, a file, settings, a reboot or an upgrade, which each selected worker gets at most once.
+    ///
+    /// A worker gets it when it is connected.
     ///
     /// A site token can queue only commands and files.
     ADD: POST "/v1/queue", Admin, ((), Json<NewQueueEntry>) -> Json<QueueEntry>, site();
@@ -20,7 +22,7 @@ routes! {
 }
 
 requests! {
-    /// A request to queue one of a command, a file, settings and a reboot.
+    /// A request to queue one of a command, a file, settings, a reboot and an upgrade.
     pub struct NewQueueEntry {
         /// The command and its workers.
         pub exec: Option<Exec>,
@@ -32,8 +34,11 @@ requests! {
         /// The reboot and its workers.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub reboot: Option<Reboot>,
+        /// The uploaded binary and its workers.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub upgrade: Option<Upgrade>,
         /// Makes the batches waves, and ends the entry when more than this many targets are `failed` or `unknown`. By
-        /// default 0 for settings and reboots, and otherwise unlimited.
+        /// default 0 for settings, reboots and upgrades, and otherwise unlimited.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub max_failures: Option<usize>,
         /// How long the entry waits for its workers, such as `12h`: 7 days by default, 365 at most.
@@ -81,6 +86,24 @@ requests! {
         pub deadline_ms: Option<u64>,
     }
 
+    /// An upgrade of workers. Each tries the binary, and returns to its old one if that fails.
+    #[serde(default)]
+    pub struct Upgrade {
+        /// A selector for the workers; `""` for all.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+        /// The names or ids of the workers, instead of a selector.
+        pub nodes: Vec<String>,
+        /// The number of workers in each wave, or a percentage; 10% by default.
+        pub batch: Option<Batch>,
+        /// The SHA-256 of the binary, as `PUT /v1/files` has returned it.
+        pub sha256: String,
+        /// Its size in bytes.
+        pub size: u64,
+        /// The control node that has the upload; by default the one that receives this request.
+        pub holder: Option<String>,
+    }
+
     /// Selects a page of an entry's targets.
     pub struct QueueQuery {
         /// Only the targets in this state.
@@ -115,6 +138,8 @@ enums! {
         Configure,
         /// It reboots the machine.
         Reboot,
+        /// It replaces the worker's binary.
+        Upgrade,
     }
 
     /// The state of an entry of the queue.
@@ -139,7 +164,7 @@ enums! {
         Started,
         /// It has succeeded. For a command, that is exit code 0.
         Done,
-        /// The command exited with another code, the settings were undone, or tasks did not survive the reboot.
+        /// The command exited with another code, the settings or the binary were undone, or tasks did not survive the reboot.
         Failed,
         /// It has had no effect, and never will.
         NotDone,
@@ -155,7 +180,7 @@ responses! {
         pub id: String,
         /// What it does.
         pub kind: QueueKind,
-        /// The executable, the file's name, `node configure` or `node reboot`.
+        /// The executable, the file's name, `node configure`, `node reboot` or `node upgrade`.
         pub name: String,
         /// The command with its arguments. Only admins see them, and a list has only their first 256 bytes.
         pub command: Option<Vec<String>>,
@@ -220,7 +245,7 @@ responses! {
         pub line: ExecLine,
         /// The state on this worker.
         pub state: QueueTargetState,
-        /// What an unfinished target is waiting for, or the summary of a successful reboot or change of settings.
+        /// What an unfinished target is waiting for, or the summary of a successful reboot, upgrade or change of settings.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub note: Option<String>,
         /// Set while a reboot waits because its machine may not be interrupted.

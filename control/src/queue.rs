@@ -22,6 +22,7 @@ use longshore_state::State;
 use longshore_state::gate::RebootGate;
 use longshore_state::queue::{Action, Entry, Phase};
 use longshore_wire::NodeId;
+use longshore_wire::level::FLOOR;
 use runner::JobRunner;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -112,7 +113,7 @@ impl QueueDispatcher {
             if owner != self.context.me || self.active.contains_key(&worker) {
                 continue;
             }
-            for entry in state.queue().due(worker) {
+            for entry in state.queue().due(state.nodes(), worker) {
                 let Some(target) = entry.target(worker) else { continue };
                 let runner =
                     || JobRunner::new(Arc::clone(&self.context), Arc::clone(&self.proposal_permits), entry, worker);
@@ -120,6 +121,9 @@ impl QueueDispatcher {
                     self.runners.spawn(runner().adopt(attempt, target.clone()))
                 } else {
                     let Some(attached) = self.context.proxies.attached(worker) else { break };
+                    if attached.level < FLOOR && !entry.is_upgrade() {
+                        continue;
+                    }
                     let free = free_slots.entry(entry.seq).or_insert_with(|| self.free_slots(entry));
                     if *free == 0 || self.deferred.contains_key(&(worker, entry.seq)) {
                         continue;

@@ -31,7 +31,7 @@ mod usage;
 pub(crate) use attach::Attacher;
 pub(crate) use certificates::CertificateAnnouncer;
 pub(crate) use drain::WorkerHandover;
-pub(crate) use fanout::{FanOut, FanOutRequest, ResponseEvent, WorkerResponse, map_unknown_handler};
+pub(crate) use fanout::{FanOut, FanOutRequest, ResponseEvent, WorkerResponse};
 pub(crate) use logs::{Follow, LogContent, LogItem, LogReader, LogSelection, Logs};
 pub(crate) use machines::collect_machines;
 pub(crate) use ownership::wake_proxies_on_change;

@@ -126,7 +126,7 @@ class Worker:
     def drive(self):
         """The session, up to its end, which is always an exception."""
         self.last, self.incoming, self.due, self.driven, ping, late = -1, {}, float("inf"), None, 0, now() + SILENCE
-        self.request("attach", {"name": self.name, "boot": self.boot, "labels": self.labels, "release": RELEASE,
+        self.request("attach", {"name": self.name, "boot": self.boot, "labels": self.labels, "release": RELEASE, "level": 14,
                                 "runtimes": self.runtimes.split(), "epoch": self.state["epoch"],
                                 "published": [], "report": self.report()})
         while True:
@@ -148,9 +148,9 @@ class Worker:
     def frame(self, kind, id, payload=b""):
         self.link.send(bytes([kind]) + id.to_bytes(4, "big") + sized(payload))
 
-    def request(self, name, message):
-        self.last, timeout = (self.last + 2) % 2**32, (SILENCE * 1000).to_bytes(4, "big")
-        self.frame(REQUEST, self.last, timeout + bytes(32) + bytes([len(name)]) + name.encode() + pack(message))
+    def request(self, name, message, kind=REQUEST):
+        self.last, timeout = (self.last + 2) % 2**32, (SILENCE * 1000).to_bytes(4, "big") if kind == REQUEST else b""
+        self.frame(kind, self.last, timeout + bytes(32) + bytes([len(name)]) + name.encode() + pack(message))
 
     def report(self):
         state = self.wanted if self.wanted != "drained" else "stopping" if self.tasks else "stopped"
@@ -166,7 +166,7 @@ class Worker:
             head = payload[4:] if kind == REQUEST else payload  # request id 16, worker 16, class length 1, class, body
             name, body = head[33:33 + head[32]].decode(), head[33 + head[32]:]
             try:
-                reply = self.app(name, body) if any(head[16:32]) else self.message(id, name, unpack(body))
+                reply = self.app(name, body) if any(head[16:32]) else self.message(name, body)
                 if kind == REQUEST: self.frame(REPLY, id, reply)
             except Failed as why:
                 if kind != NOTIFY: self.frame(FAILED if kind == REQUEST else RESET, id, pack(failure(*why.args)))
@@ -196,7 +196,7 @@ class Worker:
             case {"accepted": it}:
                 self.obey(it["epoch"])
                 self.keep(cluster_id=self.cluster_id)
-                self.driven, self.due = now(), 0
+                self.driven, self.due, self.owner = now(), 0, it["owner"]
                 log.info("driven by %s, epoch %d", it["owner_name"], it["epoch"])
             case {"elsewhere": it}: self.go(it["addresses"], it["owner"])
             case {"wait": it}:
@@ -210,21 +210,24 @@ class Worker:
         if name == "more": return pack("forgotten")  # this worker remembers no answer
         raise Failed("not_found", f"no app here answers {name}")
 
-    def message(self, id, name, it):
+    def message(self, name, body):
         """What only the owner sends."""
+        if name not in ("moved", "order", "fetch"): raise Failed("unsupported", f"this worker does not know {name}")
+        it = unpack(body)
         if name == "moved": self.go(it["addresses"], it["owner"])
-        elif name == "order": self.order(it["epoch"], it["order"])
-        elif name == "archive":
-            self.obey(it["epoch"])
-            self.incoming[id] = it, open(self.path(it["digest"]).with_suffix(".part"), "wb"), hashlib.sha256()
-        else: raise Failed("unsupported", f"this worker does not know {name}")
-        return b""
+        if name == "order": return self.order(it["epoch"], it["order"]) or b""
+        self.obey(it["epoch"])
+        path = self.path(it["digest"])
+        if not path.exists() and all(other["digest"] != it["digest"] for other, _, _ in self.incoming.values()):
+            self.request("file.get", {"content": {"digest": it["digest"], "holder": self.owner, "rate": None}, "offset": 0}, OPEN)
+            self.incoming[self.last] = it, open(path.with_suffix(".part"), "wb"), hashlib.sha256()
+        return pack(path.exists())
 
     def order(self, epoch, order):
         self.obey(epoch)
         self.due = 0  # reports at once
         match order:
-            case {"start": {"task": task, "revision": revision}}:
+            case {"deploy": {"spec": {"task": task, "revision": revision}}}:
                 if task in self.tasks and self.tasks[task]["revision"] >= revision: return  # a repeat
                 self.tasks[task] = {"task": task, "revision": revision, "state": "failed", "restarts": 0, "exit_code": None,
                                     "since_ms": int(time.time() * 1000), "message": "this worker runs no tasks"}

@@ -161,18 +161,17 @@ fn the_page_shows_failed_changes_and_opens_the_failed_tasks_log() {
     confirm(&page, "Retry");
     page.wait_script("return toasts.includes('Retrying version 3 of shop.')");
 
-    check_download_and_older_worker(&page);
+    check_download(&page);
 }
 
-/// Adds a download and an older worker to the API's responses: real ones would need a slow link and another release.
-fn check_download_and_older_worker(page: &Page<'_>) {
+/// Adds a download to the API's responses: a real one would need a slow link.
+fn check_download(page: &Page<'_>) {
     page.run(
         "const original = fetch;
          const change = {phase: 'downloading', bytes: 3 << 20, size: 16 << 20, bytes_per_second: 64 << 10};
-         const unprotected = {count: 1, nodes: ['worker-1'], lacks: ['prepare', 'window'], cluster_level: false};
          window.fetch = async (url, options) => {
            const response = await original(url, options);
-           const fields = {tasks: {change, frozen: true, version: 2, wanted_version: 3}, instances: {unprotected}}[/v1.(\\w+)\\?/.exec(url)?.[1]];
+           const fields = {tasks: {change, frozen: true, version: 2, wanted_version: 3}}[/v1.(\\w+)\\?/.exec(url)?.[1]];
            if (!fields) return response;
            const [first, ...rest] = await response.json();
            return Response.json([{...first, ...fields}, ...rest]);
@@ -180,6 +179,5 @@ fn check_download_and_older_worker(page: &Page<'_>) {
     );
     page.wait_texts("#tasks tr:first-child .change .state", &["downloading version 3: 3.0 MiB of 16 MiB at 64 KiB/s"]);
     page.wait_texts("#tasks .tag", &["frozen"]);
-    wait_containing(page, "#unprotected .state", "Tasks switch outside the maintenance window.");
     audit_page(page, "download");
 }

@@ -4,6 +4,7 @@ use crate::harness::binaries::{EXEC_REAL_BINARY, fake_release, script};
 use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::process::{BINARY, Cli, Process, stderr, wait_for};
 use crate::harness::single::{PeerIdentity, SingleNode};
+use longshore_wire::level::CURRENT;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::Path;
@@ -225,4 +226,37 @@ fn the_troy_runtime_is_replaced_for_new_tasks_and_can_be_rolled_back() {
         });
     }
     assert_eq!(cli.try_json(&["node", "show", "w1"]).unwrap()["generation"], 1);
+}
+
+#[test]
+fn queued_upgrade_halts_at_a_failed_trial_and_reaches_a_worker_that_was_off() {
+    let single = SingleNode::start();
+    let (cli, dir) = (single.cli(), single.dir.path());
+    let secret = dir.join("made/worker.secret");
+    let claim = PeerIdentity { role: "worker", credential: "worker", secret: &secret, cluster: "test" };
+    let peer = |name| single.peer(name, claim, &single.wss_uri()).with_env("LONGSHORE_TIMERS__UPGRADE_GRACE", "2s");
+    let mut workers = [peer("w1"), peer("w2")];
+    workers.iter_mut().for_each(|worker| worker.start(&[]));
+    wait_for("two workers", || match cli.try_json(&["node", "list", "--where", "state=ready && role=worker"])? {
+        list if list.as_array().map(Vec::len) == Some(2) => Ok(()),
+        list => Err(list.to_string()),
+    });
+    let task = start_task(&cli, dir, &[]);
+    let queue = |binary: &str| cli.text(&["node", "upgrade", binary, "--queue", "--batch", "1"]).trim().to_owned();
+    let outcome = |entry: &str| stderr(&cli.run(&["queue", "show", entry, "--wait"]));
+
+    let failed = outcome(&queue(&fake_release(dir, "broken", CURRENT, "exit 1")));
+    assert!(failed.contains("rolled back to the old one") && failed.contains("failed on too many"), "{failed}");
+
+    let version = format!("{{\"release\":\"0.9.0\",\"protocol\":1,\"feature_level\":{CURRENT}}}");
+    let refused = outcome(&queue(&script(dir, "older", &format!("echo '{version}'"))));
+    assert!(refused.contains("which is newer than 0.9.0") && refused.contains("2 not done"), "{refused}");
+
+    workers[0].kill();
+    let entry = queue(&fake_release(dir, "next", CURRENT, EXEC_REAL_BINARY));
+    wait_upgraded(&workers[1]);
+    workers[0].start(&[]);
+    cli.text(&["queue", "show", &entry, "--wait"]);
+    wait_upgraded(&workers[0]);
+    assert_eq!(task_log(&cli), Ok(format!("{task}\n")));
 }

@@ -5,7 +5,7 @@ import re
 TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "number", float: "number"}
 NODE_ID = re.compile("[0-9A-Z]{26}")
 # The changelog of 0.10.0 gives the replacement for each.
-REMOVED_FIELDS = ("brake", "loopback", "ping_deadline")
+REMOVED_FIELDS = ("brake", "loopback", "ping_deadline", "unprotected")
 
 
 def shape(value, path=""):
@@ -21,8 +21,8 @@ def shape(value, path=""):
 
 
 def is_removed(entry: str) -> bool:
-    """Whether a `PATH:TYPE` entry is about a field that was removed on purpose."""
-    return entry.rpartition(":")[0].rpartition(".")[2] in REMOVED_FIELDS
+    """Whether an entry is about a field that was removed on purpose, or about anything inside such a field."""
+    return any(field in REMOVED_FIELDS for field in re.findall(r"\.(\w+)", entry))
 
 
 def missing_entries(old, new, settled=True):

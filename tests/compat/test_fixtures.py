@@ -3,6 +3,7 @@
 import gzip
 import http.client
 import json
+import re
 import subprocess
 import unittest
 
@@ -186,7 +187,9 @@ class Fixtures(unittest.TestCase):
         # 0.1.0 had no such document.
         for fixtures in list(RELEASES.values())[1:]:
             old = json.loads(gzip.decompress((fixtures / "openapi.json.gz").read_bytes()))
-            lines = breaking_changes(old, current)
+            # The changelog of 0.10.0 lists the removal of this field, which was about old workers.
+            removed = r"POST /v1/files: .*\.warning:"
+            lines = [line for line in breaking_changes(old, current) if not re.match(removed, line)]
             assert not lines, f"since {fixtures.name}:\n" + "\n".join(lines)
 
     def test_shapes(self):

@@ -74,3 +74,36 @@ class Floor(unittest.TestCase):
             cluster.nodes["w1"].restart(NEW)
             assert_undisturbed(cluster, tasks)
             assert_controllable(cluster, tasks)
+
+    def test_an_old_worker_is_passed_by_until_it_is_upgraded(self):
+        with Cluster(OLD) as cluster:
+            cluster.start([OLD], [OLD, OLD])
+            cluster.deploy("first")
+            cluster.text("flow start ledger --wait")
+            tasks = start_tasks(cluster)
+            before = cluster.report("ledger")
+            cluster.cli = NEW
+            cluster.nodes["c1"].restart(NEW)
+            wait_new_level(cluster)
+            cluster.nodes["w1"].wait_up()
+            cluster.nodes["w2"].restart(NEW)
+            wait_for("the problem", lambda: "w1 keeps its tasks, but gets no changes" in cluster.run("status").stdout)
+            self.assertIn("can only be upgraded", cluster.run("exec w1 -- true").stderr)
+
+            cluster.deploy("second")
+            cluster.text("flow upgrade ledger --min-ready 1s")
+            self.assertEqual(cluster.report("ledger", "w2")["LONGSHORE_VERSION"], "3")
+
+            # This binary passes the check before the restart, and then fails its trial.
+            broken = cluster.dir / "broken"
+            broken.write_text(f'#!/bin/sh\n[ "$1" = version ] && exec "{NEW}" "$@"\nexit 1\n')
+            entry = cluster.text("node upgrade ./broken w1 --queue").strip()
+            self.assertIn("rolled back to the old one", cluster.run(f"queue show {entry} --wait").stderr)
+            cluster.nodes["w1"].wait_up()
+            self.assertEqual(cluster.report("ledger"), before)
+            assert_undisturbed(cluster, tasks)
+
+            entry = cluster.text(f"node upgrade '{NEW}' w1 --queue").strip()
+            cluster.text(f"queue show {entry} --wait")
+            self.assertEqual(cluster.report("ledger", after=before)["LONGSHORE_VERSION"], "3")
+            assert_undisturbed(cluster, tasks)

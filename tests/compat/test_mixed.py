@@ -13,11 +13,11 @@ from pathlib import Path
 import engine
 import network
 from harness import FLOOR_LEVEL, TIMEOUT, Cluster, binary_from_env, feature_level, release, wait_for
-from tour import MIN_READY_LEVEL, Tour, recorded_shapes
+from tour import Tour, recorded_shapes
 
 OLD, NEW = binary_from_env("OLD"), binary_from_env("NEW")
 OLD_LEVEL, NEW_LEVEL = feature_level(OLD), feature_level(NEW)
-SECRETS_LEVEL, DEPLOYMENTS_LEVEL, COMPOSE_LEVEL = 6, 9, 10
+DEPLOYMENTS_LEVEL, COMPOSE_LEVEL = 9, 10
 SHAPES = recorded_shapes(release(OLD))
 PLACEMENTS = {"agent": "all", "solo": "one", "parts": "partitions:4"}
 SERVICE_LABEL = "label=com.docker.compose.service"
@@ -31,7 +31,7 @@ volumes:
   rows:
 """
 
-needs_floor = unittest.skipIf(OLD_LEVEL < FLOOR_LEVEL, "of the old release, only the workers can mix with this one")
+needs_floor = unittest.skipIf(OLD_LEVEL < FLOOR_LEVEL, "the old release can only be upgraded")
 
 
 class Writer:
@@ -159,9 +159,11 @@ class Interfaces(unittest.TestCase):
             cluster.start([control], [worker])
             Tour(cluster, OLD_LEVEL, SHAPES).run()
 
+    @needs_floor
     def test_old_worker_with_new_control_node(self):
         self.tour(NEW, NEW, OLD)
 
+    @needs_floor
     def test_old_worker_runs_its_queue(self) -> None:
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [OLD])
@@ -255,6 +257,29 @@ class Upgrades(unittest.TestCase):
     @needs_floor
     def test_node_upgrade_with_the_old_cli(self):
         self.upgrade(OLD, controls=1)
+
+    def test_a_worker_that_was_off_keeps_its_tasks_and_is_upgraded_from_the_queue(self):
+        with Cluster(OLD) as cluster:
+            cluster.start([OLD], [OLD])
+            cluster.deploy("first")
+            cluster.text("flow start ledger --wait")
+            before = cluster.report("ledger")
+            worker = cluster.nodes["w1"]
+            worker.stop(signal.SIGKILL)
+            cluster.cli = NEW
+            cluster.nodes["c1"].restart(NEW)
+            wait_new_level(cluster)
+            wait_for("w1 to be offline", lambda: cluster.api("GET /v1/nodes/w1")["state"] == "not_connected")
+            command = cluster.text("exec --queue w1 -- echo fixed").strip()
+            upgrade = cluster.text(f"node upgrade '{NEW}' --queue").strip()
+            cluster.nodes["c1"].restart()
+
+            worker.start()
+            cluster.text(f"queue show {upgrade} --wait")
+            wait_all_running(cluster, NEW)
+            self.assertEqual(cluster.text(f"queue show {command} --wait").strip(), "w1 | fixed")
+            assert_undisturbed(cluster, {"ledger": before})
+            assert_controllable(cluster, {"ledger": before})
 
     def upgrade_and_downgrade(self, cluster, switch_to):
         tasks = start_tasks(cluster)
@@ -368,7 +393,8 @@ class Upgrades(unittest.TestCase):
             cluster.text("app deploy stack")
             cluster.text("flow start stack --wait")
             self.assertTrue(has_current_socket())
-            cluster.nodes["w1"].restart(NEW)
+            for node in cluster.nodes.values():
+                node.restart(NEW)
             cluster.wait_tasks("stack", "running")
             wait_for("the container to have the new socket", has_current_socket)
 
@@ -412,37 +438,6 @@ class Upgrades(unittest.TestCase):
             self.assertEqual(rows, "1 /db/rows")
             cluster.text("flow stop stack --wait")
             self.assertEqual(docker.shell("docker ps -aq"), "")
-
-    @unittest.skipUnless(release(OLD) == (0, 8, 0) and engine.IS_AVAILABLE, "needs release 0.8.0, and Docker")
-    def test_a_returning_worker_that_is_too_old_for_the_version_is_named(self):
-        with engine.private_engine() as docker, Cluster(NEW) as cluster:
-            cluster.env["DOCKER_HOST"] = docker.host
-            cluster.start([NEW])
-            worker = cluster.add("w1", OLD, settings={"worker.runtimes": ["compose"]})
-            cluster.add("w2", NEW, settings={"worker.runtimes": ["compose"]})
-            wait_new_level(cluster)
-            stack = cluster.dir / "stack"
-            (stack / "sites/w1").mkdir(parents=True)
-            (stack / "compose.yaml").write_text("services:\n  till: {image: 'box:1', init: true, command: sleep 900}\n")
-            (cluster.dir / "fleet.toml").write_text("[flows.stack]\napp = './stack'\nrollout.min_ready = '1s'\n")
-            cluster.text("apply -f fleet.toml")
-            worker.stop(signal.SIGKILL)
-            wait_for("w1 to be offline", lambda: cluster.api("GET /v1/nodes/w1")["state"] == "not_connected")
-            (stack / "app.toml").write_text("runtime = 'compose'\nflows.main.site_dir = 'sites/{{ node.name }}'\n")
-            (stack / "sites/w1/compose.site.yaml").write_text("services:\n  till: {environment: [VAT=7]}\n")
-            cluster.text("apply -f fleet.toml")
-
-            worker.start()
-            worker.wait_up()
-            wait_for("the task's reason", lambda: "upgrade this worker" in cluster.text("task list"))
-            self.assertIn("upgrade this worker", cluster.run("status").stdout)
-            again = cluster.run("apply -f fleet.toml")
-            self.assertEqual(again.returncode, 1, again.stderr)
-            self.assertIn("upgrade this worker", again.stderr)
-
-            worker.restart(NEW)
-            wait_for("the site's value", lambda: "VAT=7" in docker.shell("docker inspect $(docker ps -q)"))
-            cluster.text("flow stop stack --wait")
 
     @unittest.skipUnless(release(OLD) >= (0, 8, 0) and engine.IS_AVAILABLE, "needs release 0.8.0, and Docker")
     def test_an_adoption_that_an_old_worker_has_begun_carries_on(self):
@@ -554,6 +549,8 @@ class Changes(unittest.TestCase):
             cluster.nodes["c1"].restart(NEW)
             wait_new_level(cluster)
             cluster.nodes["w1"].restart(NEW, signal.SIGKILL)
+            if OLD_LEVEL < FLOOR_LEVEL:
+                cluster.nodes["w2"].restart(NEW)
             wait_for(
                 "the canary's verdict",
                 lambda: {task["verdict"] for task in cluster.json("flow show held", cli=NEW)["tasks"]} == {"healthy"},
@@ -566,6 +563,7 @@ class Changes(unittest.TestCase):
             versions = [report["LONGSHORE_VERSION"] for report in processes().values()]
             self.assertEqual(versions, ["2", "2", "2", "2", "1", "1"])
 
+    @needs_floor
     def test_old_workers_take_part_in_rollouts(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [OLD, NEW])
@@ -582,61 +580,12 @@ class Changes(unittest.TestCase):
 
             cluster.deploy("third")
             cluster.text(f"flow update ledger --app-version 3 {closed_window()}")
-            if OLD_LEVEL >= DEPLOYMENTS_LEVEL:
-                self.assertEqual([task["change"]["phase"] for task in cluster.json("task list")], ["staged"] * 2)
-                self.assertEqual(running(cluster), ["2", "2"])
-                self.assertIsNone(cluster.json("flow show ledger")["unprotected"])
-            else:
-                wait_for("the old worker to ignore the window", lambda: running(cluster) == ["3", "2"])
-                unprotected = cluster.json("flow show ledger")["unprotected"]
-                self.assertEqual(unprotected["nodes"], ["w1"])
-                self.assertLessEqual({"prepare", "local_rollback", "window"}, set(unprotected["lacks"]))
-                self.assertRegex(cluster.text("flow show ledger"), r"w1.*window|window.*w1")
+            self.assertEqual([task["change"]["phase"] for task in cluster.json("task list")], ["staged"] * 2)
+            self.assertEqual(running(cluster), ["2", "2"])
             cluster.text("flow rollback ledger")
             self.assertEqual(running(cluster), ["2", "2"])
 
-    @unittest.skipIf(OLD_LEVEL >= MIN_READY_LEVEL, "the old release has --min-ready")
-    def test_an_old_worker_keeps_a_min_ready_of_ten_seconds(self) -> None:
-        with Cluster(NEW) as cluster:
-            cluster.start([NEW], [OLD, NEW])
-            cluster.deploy("first")
-            cluster.text("flow start ledger --name ledger --wait")
-            cluster.deploy("second")
-            upgrade = "flow upgrade ledger --batch 100% --min-ready 1h"
-            wait_for("w2's level", lambda: cluster.api("GET /v1/nodes/w2")["feature_level"] == NEW_LEVEL)
-            (warning,) = [
-                each for each in cluster.json(f"{upgrade} --dry-run")["plan"]["warnings"] if "min_ready" in each
-            ]
-            self.assertRegex(warning, r"10 s: w1$")
-
-            def verdicts():
-                tasks = cluster.api("GET /v1/instances/ledger")["tasks"]
-                return {task["node_name"]: task["verdict"] for task in tasks if task["version"] == 2}
-
-            started = time.monotonic()
-            cluster.text(f"{upgrade} --detach")
-            wait_for("only w1 to be healthy", lambda: verdicts() == {"w1": "healthy", "w2": "pending"})
-            self.assertGreaterEqual(time.monotonic() - started, 10)
-            self.assertEqual(running(cluster), ["2", "2"])
-            self.assertEqual(cluster.json("flow show ledger")["upgrade"]["state"], "running")
-
-    @unittest.skipIf(OLD_LEVEL >= DEPLOYMENTS_LEVEL, "the old release has usage and log filters")
-    def test_old_workers_are_named_by_top_and_by_log_filters(self) -> None:
-        with Cluster(NEW) as cluster:
-            cluster.start([NEW], [OLD, NEW])
-            cluster.deploy("first")
-            cluster.text("flow start ledger --name ledger --wait")
-            old, new = cluster.json("task top --sort name")
-            self.assertIsNone(old["memory_bytes"])
-            self.assertIn("0.5.0", old["error"])
-            self.assertGreater(new["memory_bytes"], 0)
-            logs = cluster.run("task logs ledger --since 1h")
-            self.assertEqual(logs.returncode, 1)
-            self.assertIn("omitting w1", logs.stderr)
-            self.assertNotIn("w1 |", logs.stdout)
-            self.assertIn("w2 |", logs.stdout)
-
-    @unittest.skipIf(OLD_LEVEL < SECRETS_LEVEL, "the old release has no secrets")
+    @needs_floor
     def test_old_workers_get_new_secret_values(self):
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [OLD, OLD])
@@ -655,6 +604,7 @@ class Changes(unittest.TestCase):
             cluster.text("flow rollback ledger")
             self.assertEqual(running(cluster) + running(cluster, "DB"), ["1", "1", "new", "new"])
 
+    @needs_floor
     def test_an_old_worker_is_replaced_by_another_and_stops_its_tasks_when_it_returns(self) -> None:
         with Cluster(NEW) as cluster:
             cluster.start([NEW], [OLD])
@@ -694,10 +644,10 @@ class Changes(unittest.TestCase):
 
             control.start()
             control.wait_up()
-            # A worker before 0.5.0 ignores the window, so the rollout finishes without `--now`.
-            if OLD_LEVEL >= DEPLOYMENTS_LEVEL:
-                worker.wait_up()
-                self.assertEqual(running(cluster), ["1"])
-                cluster.text("flow upgrade ledger --now --detach")
+            worker.wait_up()
+            self.assertEqual(running(cluster), ["1"])
+            if OLD_LEVEL < FLOOR_LEVEL:
+                worker.restart(NEW)
+            cluster.text("flow upgrade ledger --now --detach")
             cluster.wait_rollout("ledger", "complete")
             self.assertEqual(running(cluster), ["2"])

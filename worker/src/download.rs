@@ -142,18 +142,6 @@ impl Downloader {
         }
     }
 
-    /// Like [`Downloader::download_remaining`], but reads from a stream on which a 0.1.0 control node pushes the whole
-    /// content.
-    pub(crate) async fn receive_pushed(
-        &self,
-        stream: impl AsyncRead + Unpin,
-        size: u64,
-        file: &File,
-    ) -> Result<(), Failure> {
-        self.reserve_space(file, size).await?;
-        if file_len(file)? >= size { Ok(()) } else { copy_to_file(stream, file, 0, Some(size)).await }
-    }
-
     /// Preallocates disk space so that `file` can grow to `size` bytes.
     async fn reserve_space(&self, file: &File, size: u64) -> Result<(), Failure> {
         let spool = Arc::clone(&self.spool);
@@ -167,22 +155,10 @@ impl Downloader {
         let session = self.wait_for_session().await?;
         let content = self.content(source, &session);
         let request = encode(&FileGet { content, offset, xz: true });
-        let compressed = self.meter.count(source.digest(), session.open(class::FILE_GET_ZSTD, request.clone()).await?);
-        let mut result = match timeout(STALL_TIMEOUT, decompress(compressed)).await.map_err(stall_failure)? {
-            Ok(stream) => copy_to_file(stream, file, offset, source.size()).await,
-            Err(error) => Err(read_failure(error)),
-        };
-        // Owners before 0.3.0 do not compress.
-        if result.as_ref().is_err_and(|failure| failure.code == Code::Unsupported) {
-            result = copy_to_file(session.open(class::FILE_GET, request).await?, file, offset, source.size()).await;
-        }
-        match (result, source) {
-            // An owner of 0.1.0 serves archives only as a whole.
-            (Err(Failure { code: Code::NotFound, .. }), DownloadSource::Archive(digest, size)) => {
-                copy_to_file(session.open(class::BLOB_GET, encode(&digest)).await?, file, 0, size).await
-            }
-            (result, _) => result,
-        }
+        let compressed = self.meter.count(source.digest(), session.open(class::FILE_GET_ZSTD, request).await?);
+        let stream =
+            timeout(STALL_TIMEOUT, decompress(compressed)).await.map_err(stall_failure)?.map_err(read_failure)?;
+        copy_to_file(stream, file, offset, source.size()).await
     }
 
     /// Returns what to request over `session`, with this worker's rate limit.

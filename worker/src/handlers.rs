@@ -310,7 +310,10 @@ impl Handlers {
             handler::EXEC | handler::EXEC_WITH_INPUT => self.0.exec.run(&request, &output).await,
             handler::FILE | handler::FILE_AS | handler::FILE_HELD => self.0.files.write(&request, &output).await,
             handler::UPGRADE => self.0.upgrade.run(&request, &output).await,
-            other => Err(longshore_wire::replay::unknown_service(other)),
+            other => Err(Failure::new(
+                Code::Unsupported,
+                format!("this worker has no service '{other}'; it may run an older release"),
+            )),
         }
     }
 }

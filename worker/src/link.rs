@@ -194,7 +194,7 @@ impl Link {
         }
         let session = &connection.session;
         let cancel = CancellationToken::new();
-        let reporter = self.connector.reporter.clone().run(session.clone(), accepted.level);
+        let reporter = self.connector.reporter.clone().run(session.clone());
         self.background.tracker.spawn(cancel.clone().run_until_cancelled_owned(reporter));
         let heartbeats =
             HeartbeatSender::new(attached, self.connector.dispatcher.tasks.clone(), self.connector.reporter.clone());

@@ -105,7 +105,7 @@ pub(crate) async fn context(dir: &Path, script: &str, background: &Background) -
         Downloader::new(data_dir.downloads_dir(), data_dir.budget(), watch::channel(Err(String::new())).1, None);
     let archives = Archives::start(data_dir.archives_dir(), downloader, &Default::default()).await.unwrap();
     let (digest, bytes) = pack_script(script);
-    archives.receive(digest, bytes.len() as u64, &bytes[..]).await.unwrap();
+    archives.insert(digest, &bytes[..]).await.unwrap();
     let socket_dir = SocketDir::choose(data_dir.root()).unwrap();
     let node = (NodeId::from_u128(5), "w1".into());
     let status = StatusPublisher::new();

@@ -99,29 +99,6 @@ responses! {
         pub rolled_back: bool,
     }
 
-    /// Workers that lack protections because of their release or the cluster's feature level.
-    pub struct UnprotectedWorkers {
-        /// The number of workers.
-        pub count: usize,
-        /// The names of the first ten workers.
-        pub nodes: Vec<String>,
-        /// The protections that the workers lack.
-        pub lacks: Vec<Protection>,
-        /// Always false.
-        pub cluster_level: bool,
-    }
 }
 
-enums! {
-    /// A way in which a worker keeps a change from interrupting a task.
-    pub enum Protection {
-        /// The old process runs until the new specification is prepared.
-        Prepare,
-        /// The worker returns to the last good version by itself.
-        LocalRollback,
-        /// The worker switches only in the maintenance window.
-        Window,
-        /// A job's run finishes before a new secret value takes effect.
-        RunToCompletion,
-    }
-}
+enums! {}

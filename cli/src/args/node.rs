@@ -158,6 +158,13 @@ pub struct Upgrade {
     /// Do not start another wave when more than this many nodes have failed
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub max_failures: usize,
+    /// Store the binary in the cluster until each worker is connected, and print an id for `longshore queue show`.
+    /// Control nodes are left out
+    #[arg(long)]
+    pub queue: bool,
+    /// How long it waits in the queue, at most 365d [default: 7d]
+    #[arg(long, requires = "queue", value_parser = parse_duration, value_name = "DURATION")]
+    pub expires: Option<Duration>,
 }
 
 impl Upgrade {

@@ -47,9 +47,6 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
             for (heading, warning) in warnings(&instance) {
                 output::message(&format!("{heading}: {warning}"));
             }
-            if instance.window.is_some() {
-                warn(warnings::describe_unprotected(&instance).as_deref());
-            }
             // The instance has already started, so a failed lookup must not fail the command.
             for topic in missing_topics(&remote.api, &instance).await.unwrap_or_default() {
                 warn(Some(&format!(

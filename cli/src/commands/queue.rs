@@ -27,6 +27,7 @@ pub(crate) async fn queue(remote: &Remote, args: Queue, wait_limit: Option<Durat
             if entry.counts.started > 0 {
                 let advice = match entry.kind {
                     QueueKind::Configure | QueueKind::Reboot => "it cannot be stopped there",
+                    QueueKind::Upgrade => "a trial that has begun continues there",
                     _ if force => "it is being stopped there",
                     _ => "it continues there; --force stops it",
                 };
@@ -108,7 +109,7 @@ fn format_action(entry: &QueueEntry) -> String {
         (None, Some(to)) => format!("{} to {to}", entry.name),
     };
     match entry.kind {
-        QueueKind::Configure | QueueKind::Reboot => sanitize(&subject),
+        QueueKind::Configure | QueueKind::Reboot | QueueKind::Upgrade => sanitize(&subject),
         kind => sanitize(&format!("{kind} {subject}")),
     }
 }

@@ -20,7 +20,6 @@ use longshore_archive::{
 };
 use longshore_wire::Runtime;
 use longshore_wire::app::Manifest;
-use longshore_wire::level::IMAGES;
 use longshore_wire::version::VersionDetails;
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -82,7 +81,6 @@ async fn find_destination(client: &Client) -> Result<Destination, Error> {
     };
     Ok(Destination {
         architectures: workers().filter_map(|node| architecture_of(reported_arch(node)?)).map(str::to_owned).collect(),
-        accepts_huge: workers().all(|node| node.feature_level >= Some(IMAGES)),
     })
 }
 

@@ -8,9 +8,7 @@ use crate::output::display_text;
 use crate::output::warn;
 use crate::output::{self, format_count, format_names};
 use longshore_api::apps::VersionWarning;
-use longshore_api::instances::{
-    Instance, OutdatedSecret, Protection, Rollout, RolloutState, SkipReason, SkippedWorkers,
-};
+use longshore_api::instances::{Instance, OutdatedSecret, Rollout, RolloutState, SkipReason, SkippedWorkers};
 use longshore_api::tasks::{Task, TaskState, Verdict};
 use longshore_api::{Client, topics};
 use longshore_wire::Runtime;
@@ -60,6 +58,7 @@ fn describe_skipped(group: &SkippedWorkers, runtime: &Runtime) -> String {
             "whose label for `--per` is not set by the cluster (see `longshore node label`)".to_owned()
         }
         SkipReason::InsufficientResources => "without room for the reservation".to_owned(),
+        SkipReason::Outdated => "on a release before 0.9.0".to_owned(),
         SkipReason::Standby => "on standby".to_owned(),
         other => other.to_string().replace('_', " "),
     };
@@ -92,7 +91,7 @@ fn version_warning(instance: &Instance) -> Option<String> {
 pub(crate) fn print_after_change(instance: &Instance) {
     let name = display_text(&instance.instance);
     print_failed_changes(instance);
-    for warning in progress::describe_wait(instance).into_iter().chain(describe_unprotected(instance)) {
+    if let Some(warning) = progress::describe_wait(instance) {
         warn(Some(&format!("{name}: {warning}")));
     }
     print_outdated_secrets(instance);
@@ -172,27 +171,6 @@ pub(crate) fn describe_failed_changes(instance: &Instance) -> Vec<String> {
         lines.push(format!("the change failed on {workers}; see `longshore task list --instance {name}`"));
     }
     lines
-}
-
-/// Describes the rollout safeguards, such as local rollback and maintenance windows, that some workers lack because of
-/// their release or the cluster's feature level.
-pub(crate) fn describe_unprotected(instance: &Instance) -> Option<String> {
-    let unprotected = instance.unprotected.as_ref()?;
-    let describe = |protection: &Protection| match protection {
-        Protection::Prepare => "preparation before the old process stops",
-        Protection::LocalRollback => "local rollback",
-        Protection::Window => "the maintenance window",
-        Protection::RunToCompletion => "finishing a run before a secret changes",
-        Protection::Other => "another protection",
-    };
-    let lacks: Vec<&str> = unprotected.lacks.iter().map(describe).collect();
-    Some(format!(
-        "because of an older release, {} ({}) {}: {}; see `longshore node upgrade`",
-        format_count(unprotected.count, "worker"),
-        format_first(&unprotected.nodes, unprotected.count),
-        if unprotected.count == 1 { "lacks" } else { "lack" },
-        lacks.join(", ")
-    ))
 }
 
 /// Names the tasks that are failing when a rollout starts, for commands that do not wait for its result.

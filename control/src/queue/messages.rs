@@ -1,8 +1,9 @@
-//! Converts a queued request to the job that workers of every release understand, and their response to an outcome.
+//! Converts a queued request to a job, and the worker's response to an outcome.
 
 use longshore_state::queue::{Action, End, OutputTail, Request};
 use longshore_wire::file::{FileContent, FileProgress, FileWrite};
 use longshore_wire::job::{ExecInput, ExecOutput, ExecRequest, JobRequest, handler};
+use longshore_wire::upgrade::{UpgradeState, UpgradeStep};
 use longshore_wire::{NodeId, decode_all, encode};
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ pub(super) const DISCONNECT_GRACE_MS: u64 = 300_000;
 const TRANSFER_TIMEOUT_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// Builds the job. The worker downloads the file, if there is one, from its owner `holder`.
-pub(super) fn job_request(request: &Request, holder: NodeId, needs_release: bool) -> JobRequest {
+pub(super) fn job_request(request: &Request, holder: NodeId) -> JobRequest {
     let (handler, body) = match &request.action {
         Action::Exec { command, .. } => {
             let input = request.blob.map(|blob| ExecInput::File {
@@ -25,17 +26,24 @@ pub(super) fn job_request(request: &Request, holder: NodeId, needs_release: bool
         }
         Action::File { write, rate } => {
             let content = request.blob.map(|blob| FileContent { digest: blob.digest, holder, rate: *rate });
-            let handler = if needs_release {
-                handler::FILE_HELD
-            } else if write.owner.is_some() {
-                handler::FILE_AS
-            } else {
-                handler::FILE
-            };
-            (handler, encode(&FileWrite { content, ..write.clone() }))
+            (handler::FILE_HELD, encode(&FileWrite { content, ..write.clone() }))
         }
-        Action::Configure { .. } | Action::Reboot { .. } => unreachable!("maintenance is not sent as a job"),
+        Action::Upgrade => {
+            let blob = request.blob.expect("an upgrade is queued with its binary");
+            let content = FileContent { digest: blob.digest, holder, rate: None };
+            (handler::UPGRADE, encode(&UpgradeStep::Send { content, size: blob.size }))
+        }
+        Action::Configure { .. } | Action::Reboot { .. } => unreachable!("this action is not sent as a job"),
     };
+    job(request, handler, body)
+}
+
+/// Builds the job that restarts a worker with the binary of an upgrade, or says how that has gone.
+pub(super) fn trial_request(request: &Request) -> Option<JobRequest> {
+    Some(job(request, handler::UPGRADE, encode(&UpgradeStep::Start(request.blob?.digest))))
+}
+
+fn job(request: &Request, handler: &str, body: Vec<u8>) -> JobRequest {
     JobRequest {
         id: None,
         service: handler.to_owned(),
@@ -59,12 +67,21 @@ const fn timeout_ms(action: &Action) -> u64 {
     }
 }
 
-/// Appends the output in a part of the response. Returns the outcome, if the part has it.
+/// Appends the output in a part of the response. Returns the outcome, if the part has it. That of an
+/// upgrade's download is the binary's release.
 pub(super) fn read_part(action: &Action, part: &[u8], output: &mut OutputTail) -> Option<End> {
     if let Action::File { .. } = action {
         return match decode_all(part).ok()?.pop()? {
             FileProgress::Received(_) | FileProgress::Verified => None,
             FileProgress::Written(path) => Some(End::Written(path)),
+        };
+    }
+    if *action == Action::Upgrade {
+        return match decode_all(part).ok()?.pop()? {
+            UpgradeState::Received(_) | UpgradeState::RolledBack(_) => None,
+            UpgradeState::Ready(release) | UpgradeState::Trying(release) | UpgradeState::Running(release) => {
+                Some(End::Succeeded(release))
+            }
         };
     }
     let mut end = None;

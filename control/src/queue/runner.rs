@@ -6,10 +6,11 @@
 //! names. A target is requeued only if its job can never have an effect.
 
 mod maintenance;
+mod upgrade;
 
 use super::QueueContext;
 use super::messages::{self, DISCONNECT_GRACE_MS, PART_BYTES};
-use crate::workers::{AttachedSession, map_unknown_handler};
+use crate::workers::AttachedSession;
 use bytes::Bytes;
 use longshore_state::Command;
 use longshore_state::gate::awaits_exit;
@@ -18,7 +19,7 @@ use longshore_state::queue::{
 };
 use longshore_transport::{Head, Session};
 use longshore_wire::job::{PartRequest, ResponsePart};
-use longshore_wire::level::{MAINTENANCE, SAFE_CHANGES};
+use longshore_wire::level::FLOOR;
 use longshore_wire::{Code, Epoch, Failure, NodeId, Outcome, RequestId, class, decode, encode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,8 +36,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const REQUEUE_DELAY: Duration = Duration::from_secs(3);
 /// How often a runner checks whether it must stop its job or leave it to another owner.
 const STATE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Workers of older releases forget a job 10 minutes after it has ended, and then claim never to have received it.
-const OLD_WORKER_MEMORY: Duration = Duration::from_secs(300);
 /// This many first parts of a command's output get a checkpoint each, so a short output survives a change of owner.
 const EARLY_CHECKPOINTS: u32 = 8;
 /// The maximum number of parts between checkpoints, and so the number that the next owner has to try.
@@ -59,9 +58,7 @@ pub(super) struct JobRunner {
     job: Job,
     /// The boot id of the worker process that the job is sent to.
     boot: RequestId,
-    /// When this runner sent the job; `None` if it has adopted it.
-    sent_at: Option<Instant>,
-    /// Whether this runner sends a file that takes effect only once its release is committed.
+    /// Whether the job downloads a file or a binary, which takes effect only once its release is committed.
     needs_release: bool,
     next_part: u32,
     output: OutputTail,
@@ -82,7 +79,6 @@ impl JobRunner {
             request: Arc::clone(&entry.request),
             job: Job { seq: entry.seq, worker, id: Ulid::generate().into() },
             boot: RequestId::default(),
-            sent_at: None,
             needs_release: false,
             next_part: 0,
             output: OutputTail::default(),
@@ -102,7 +98,6 @@ impl JobRunner {
             return Some(RETRY_DELAY);
         }
         if let Action::Reboot { options, .. } = &Arc::clone(&self.request).action
-            && attached.level >= MAINTENANCE
             && let Err(delay) = self.check_reboot(&attached, options, clearance.is_some()).await
         {
             return Some(delay);
@@ -116,7 +111,7 @@ impl JobRunner {
         }
         let Ok(clearance) = self.renew_clearance(clearance) else { return Some(RETRY_DELAY) };
         self.boot = attached.boot;
-        self.needs_release = matches!(self.request.action, Action::File { .. }) && attached.level >= SAFE_CHANGES;
+        self.needs_release = matches!(self.request.action, Action::File { .. } | Action::Upgrade);
         let start = QueueCommand::Start {
             job: self.job,
             boot: self.boot,
@@ -144,6 +139,7 @@ impl JobRunner {
         self.job.id = attempt.job;
         self.boot = attempt.boot;
         self.next_part = attempt.next_part;
+        self.needs_release = attempt.needs_release;
         self.output = target.output;
         self.machine = target.machine;
         self.supervise(None).await;
@@ -155,6 +151,9 @@ impl JobRunner {
         let job = self.job;
         let context = Arc::clone(&self.context);
         let follow = async {
+            if self.request.action == Action::Upgrade {
+                return self.upgrade(session).await;
+            }
             if self.request.action.is_maintenance() {
                 return self.maintain().await;
             }
@@ -190,7 +189,7 @@ impl JobRunner {
                 ResponsePart::More(bytes) => (bytes, false),
                 ResponsePart::Last(bytes) => (bytes, true),
                 ResponsePart::Failed(failure) if is_worth_retrying(&failure) => return Verdict::Requeue,
-                ResponsePart::Failed(failure) => return Verdict::Finish(End::Failed(map_unknown_handler(failure))),
+                ResponsePart::Failed(failure) => return Verdict::Finish(End::Failed(failure)),
                 ResponsePart::NeverReceived => return Verdict::Requeue,
                 ResponsePart::Forgotten => {
                     let message =
@@ -204,7 +203,7 @@ impl JobRunner {
             if is_last {
                 return unknown(Code::Internal, "the worker's response has no outcome");
             }
-            if !self.is_exec() && messages::awaits_release(&bytes) {
+            if matches!(self.request.action, Action::File { .. }) && messages::awaits_release(&bytes) {
                 self.commit(QueueCommand::Release { job: self.job }).await;
                 // The next poll lets the worker rename the file, which a requeued job must never do.
                 if self.context.group.state().queue().current(self.job).is_none() {
@@ -224,8 +223,7 @@ impl JobRunner {
 
     /// Sends the job, and returns the first part of its response.
     async fn ask(&mut self, session: &Session) -> ResponsePart {
-        self.sent_at = Some(Instant::now());
-        let body = encode(&messages::job_request(&self.request, self.context.me, self.needs_release));
+        let body = encode(&messages::job_request(&self.request, self.context.me));
         match self.send(session, class::ASK, body, POLL_TIMEOUT).await {
             Ok(reply) => decode_part(&reply),
             Err(failure) if failure.outcome != Outcome::NotDone => self.find_next_part().await,
@@ -259,8 +257,8 @@ impl JobRunner {
         while connected_at.elapsed() < Duration::from_millis(DISCONNECT_GRACE_MS) {
             if let Some(attached) = self.context.proxies.attached(self.job.worker) {
                 if let Ok(reply) = self.send(&attached.session, class::MORE, body.clone(), POLL_TIMEOUT).await {
-                    let is_recent = self.sent_at.is_some_and(|sent_at| sent_at.elapsed() < OLD_WORKER_MEMORY);
-                    let would_remember = number == 0 && (attached.level >= SAFE_CHANGES || is_recent);
+                    // A worker below the floor may claim never to have received a job that it has forgotten.
+                    let would_remember = number == 0 && attached.level >= FLOOR;
                     return match decode_part(&reply) {
                         ResponsePart::NeverReceived if !would_remember => ResponsePart::Forgotten,
                         part => part,
@@ -306,7 +304,7 @@ impl JobRunner {
 async fn interruption(context: &QueueContext, job: Job) -> Verdict {
     loop {
         sleep(STATE_CHECK_INTERVAL).await;
-        let must_stop = context.group.state().queue().current(job).map(|(entry, _)| entry.must_stop_jobs());
+        let must_stop = context.group.state().queue().current(job).map(|(entry, attempt)| entry.must_stop_job(attempt));
         if must_stop.is_none() || context.proxies.owned_epoch(job.worker).is_none() {
             return Verdict::Leave;
         }

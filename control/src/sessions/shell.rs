@@ -11,7 +11,7 @@ use longshore_transport::{
     Stream,
 };
 use longshore_wire::shell::{ShellInput, ShellOutput, ShellRequest};
-use longshore_wire::{Code, Failure, NodeId, Role, TaskId, class, decode, encode, level, shorten};
+use longshore_wire::{Code, Failure, NodeId, Role, TaskId, class, decode, encode, shorten};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -72,7 +72,7 @@ impl ShellRelay {
         let (mut from_worker, mut to_worker) = worker_stream.messages();
         let code = tokio::select! {
             biased;
-            code = relay_output(&mut from_worker, &mut to_caller) => code.map_err(|failure| self.explain(failure))?,
+            code = relay_output(&mut from_worker, &mut to_caller) => code?,
             failure = relay_input(&mut from_caller, &mut to_worker) => return Err(failure),
         };
         drop((from_worker, to_worker));
@@ -81,21 +81,6 @@ impl ShellRelay {
         to_caller.send(&ShellOutput::Exit(code)).await?;
         from_caller.discard_until_closed().await;
         Ok(())
-    }
-
-    /// Replaces the stream's rejection by an old worker with advice. Levels are not checked in
-    /// advance, because a worker's is recorded only some time after it has connected.
-    fn explain(&self, failure: Failure) -> Failure {
-        if failure.code != Code::Unsupported {
-            return failure;
-        }
-        let state = self.group.state();
-        let Some(worker) = state.nodes().node(self.worker) else { return failure };
-        if worker.supported_level() >= level::SHELL {
-            return failure;
-        }
-        let advice = "needs release 0.5.0 or later for `shell` and `task exec`; see `longshore node upgrade`";
-        Failure::new(Code::Unsupported, format!("worker '{}' {advice}", worker.name))
     }
 }
 

@@ -42,11 +42,10 @@ use longshore_wire::data::Removal;
 use longshore_wire::file::FileGet;
 use longshore_wire::heartbeat::Leases;
 use longshore_wire::info::{MAX_NODE_INFO_BYTES, NodeSummary};
-use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::peer::Tunnel;
 use longshore_wire::schedule::TickClaim;
 use longshore_wire::worker::{Attach, AttachReply, TaskKv};
-use longshore_wire::{Code, Digest, Failure, NodeId, ShortId, class, decode, encode};
+use longshore_wire::{Code, Failure, NodeId, ShortId, class, decode, encode};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -208,10 +207,6 @@ impl SessionHandler for WorkerHandler {
                 let removals = decode_body(&request.body).and_then(|apps| this.removals(&apps));
                 request.reply(removals.map(|removals| encode(&removals).into()));
             }
-            class::REMOVED_APPS => {
-                let removed = decode_body(&request.body).and_then(|apps| this.removed_apps(apps));
-                request.reply(removed.map(|apps| encode(&apps).into()));
-            }
             class::OWN_SECRET => match decode_body::<OwnSecret>(&request.body) {
                 Ok(own) => {
                     let (group, worker) = (group(), this.peer.clone());
@@ -260,10 +255,6 @@ impl SessionHandler for WorkerHandler {
         let worker = Arc::clone(&self.0);
         let lifecycle = &self.0.context.lifecycle;
         match head.class {
-            class::BLOB_GET => match decode_body::<Digest>(&body) {
-                Ok(digest) => lifecycle.spawn_task(async move { worker.serve_whole_archive(digest, stream).await }),
-                Err(failure) => stream.reset(failure),
-            },
             class::FILE_GET | class::FILE_GET_ZSTD => match decode_body(&body) {
                 Ok(FileGet { content, offset, xz }) => {
                     let options =
@@ -312,15 +303,6 @@ impl WorkerSession {
         Ok(apps.iter().flat_map(|app| state.flows().removals().of_app(app)).collect())
     }
 
-    /// Filters `apps` down to those whose data may be deleted. Only the owner responds, because its state is certain to
-    /// include every app that was assigned to the worker.
-    fn removed_apps(&self, mut apps: Vec<String>) -> Result<Vec<String>, Failure> {
-        self.connection().as_ref().ok_or_else(not_attached_failure)?;
-        let state = self.context.attacher.group.state();
-        apps.retain(|app| state.flows().removals().may_delete_data(app));
-        Ok(apps)
-    }
-
     fn connection(&self) -> MutexGuard<'_, Option<Arc<WorkerConnection>>> {
         self.connection.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -340,7 +322,7 @@ impl WorkerSession {
             tracing::warn!(%worker, %failure, "rejected a worker's attach request");
         }
         let is_accepted = matches!(reply, Ok(AttachReply::Accepted(_)));
-        if is_accepted && attach.level >= DURABLE_WORKERS {
+        if is_accepted {
             // Send the ticket before the reply, so that every worker that is shown as ready has one.
             self.ticket.enable();
             self.ticket.update(&self.context.attacher.group, &session).await;

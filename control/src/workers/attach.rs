@@ -164,12 +164,17 @@ impl Attacher {
         }))
     }
 
-    /// Brings the worker's record and its platform up to date.
+    /// Brings the worker's record, its feature level and its platform up to date.
     async fn register(&self, peer: &Peer, attach: &Attach) -> Result<(), Failure> {
         self.update_record(peer, attach).await?;
-        // Record the platform before the worker is ready, or a selector like `arch!=arm` could wrongly match it.
-        if let Some(command) = self.group.state().platform_update(peer.node, &attach.platform) {
-            self.group.propose_one(command).await?;
+        // Both are recorded before the worker is ready. Otherwise a selector like `arch!=arm` could wrongly match it,
+        // and it would be taken for a worker below the floor.
+        let state = self.group.state();
+        let level = state.worker_level_update(peer.node, attach.boot, attach.level);
+        let commands = Vec::from_iter(level.into_iter().chain(state.platform_update(peer.node, &attach.platform)));
+        drop(state);
+        if !commands.is_empty() {
+            self.group.propose(commands).await?.into_iter().try_for_each(|outcome| outcome.map(drop))?;
             self.group.read_index().await?;
         }
         Ok(())

@@ -5,7 +5,6 @@ use super::Proxies;
 use crate::peers::Peers;
 use longshore_transport::ServerTls;
 use longshore_wire::class;
-use longshore_wire::level::MAINTENANCE;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +49,7 @@ impl CertificateAnnouncer {
 
     async fn tell_workers(&self) {
         for (worker, _) in self.proxies.sessions() {
-            if let Some(attached) = self.proxies.attached(worker).filter(|attached| attached.level >= MAINTENANCE) {
+            if let Some(attached) = self.proxies.attached(worker) {
                 let _ = timeout(SEND_TIMEOUT, attached.session.notify(class::NEW_CERTIFICATE, "")).await;
                 sleep(WORKER_PAUSE).await;
             }

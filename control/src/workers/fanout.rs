@@ -13,8 +13,6 @@
 mod audit;
 mod job_poller;
 
-pub(crate) use job_poller::map_unknown_handler;
-
 use super::requests::WorkerRequests;
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;
@@ -176,6 +174,7 @@ impl FanOut {
             requests: self.requests.clone(),
             lifecycle: self.lifecycle.clone(),
             body: encode(&job_request).into(),
+            ignores_floor: [handler::UPGRADE, handler::ECHO].contains(&handler),
             max_part_bytes: part_bytes,
             timeout,
             disconnect_timeout,

@@ -83,7 +83,16 @@ impl WorkerRequests {
     /// [`Code::NotFound`] for an unknown worker, [`Code::NotConnected`] if it has no session, [`Code::Timeout`], or the
     /// worker's own failure.
     pub(crate) async fn send(&self, request: &WorkerRequest) -> Result<Bytes, Failure> {
+        // A job is checked by its handler, because an upgrade is one too. Every release answers a ping.
+        if ![class::ASK, class::MORE, class::STOP, class::ECHO].contains(&request.class.as_str()) {
+            self.check_floor(request.worker)?;
+        }
         self.send_with_retries(request, None).await
+    }
+
+    /// Refuses a worker that can only be upgraded.
+    pub(super) fn check_floor(&self, worker: NodeId) -> Result<(), Failure> {
+        self.0.check_floor(worker)
     }
 
     /// The worker's boot id, if the state has one.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use longshore_state::Node;
 use longshore_transport::{Head, Session, Stream};
 use longshore_wire::task::NodeState;
-use longshore_wire::{Code, Failure, NodeId, RequestId, Role};
+use longshore_wire::{Code, Failure, NodeId, RequestId, Role, class};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -86,6 +86,18 @@ impl WorkerRouter {
         }
     }
 
+    /// Refuses a worker that can only be upgraded.
+    pub(super) fn check_floor(&self, worker: NodeId) -> Result<(), Failure> {
+        let state = self.group.state();
+        let Some(node) = state.nodes().node(worker).filter(|node| node.is_below_floor()) else { return Ok(()) };
+        let message = format!(
+            "worker '{}' runs {}, and can only be upgraded; run `longshore node upgrade FILE {0}`",
+            node.name,
+            node.version()
+        );
+        Err(Failure::new(Code::Unsupported, message))
+    }
+
     /// The worker's boot id, if the state has one.
     pub(super) fn boot_id(&self, worker: NodeId) -> Option<RequestId> {
         self.group.state().nodes().node(worker)?.boot(Role::Worker)
@@ -102,6 +114,10 @@ impl WorkerRouter {
         body: impl Into<Bytes>,
         hop: Hop,
     ) -> Result<Stream, Failure> {
+        // Its tasks keep their services.
+        if class != class::SERVICE {
+            self.check_floor(worker)?;
+        }
         let deadline = Instant::now() + OPEN_TIMEOUT;
         loop {
             match self.route(worker, hop) {

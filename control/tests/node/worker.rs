@@ -2,7 +2,7 @@
 
 use crate::harness::{self, TestNode};
 use bytes::Bytes;
-use longshore_transport::{Head, RejectAll, Request, Session, SessionHandler, SessionOptions, Stream};
+use longshore_transport::{Head, RejectAll, Request, Session, SessionHandler, SessionOptions};
 use longshore_transport::{Identity, Keyring, Link, Secret, client_handshake, dial};
 use longshore_wire::job::{JobRequest, ResponsePart};
 use longshore_wire::log::LogPage;
@@ -14,10 +14,8 @@ use longshore_wire::{
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::task::TaskTracker;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -28,8 +26,6 @@ pub(crate) struct TestWorker {
     state: Arc<Mutex<WorkerState>>,
     /// The control node that now manages the worker, once the worker is notified of a move.
     moved: watch::Sender<Option<NodeId>>,
-    /// The tasks that receive archives.
-    streams: TaskTracker,
 }
 
 /// The worker's state, as set by the commands that it has received.
@@ -37,7 +33,7 @@ pub(crate) struct TestWorker {
 struct WorkerState {
     tasks: Vec<TaskStatus>,
     archives: Vec<Digest>,
-    /// How many start commands the worker has received.
+    /// How many deployments the worker has received.
     starts: usize,
     /// The node state that the owner has last commanded: ready, standby or drained.
     desired: DesiredNodeState,
@@ -97,7 +93,7 @@ impl TestWorker {
     pub(crate) fn new(number: u128) -> Self {
         let id = NodeId::from_u128(1 << 80 | number);
         let moved = watch::Sender::new(None);
-        Self { id, state: Arc::default(), moved, streams: TaskTracker::new() }
+        Self { id, state: Arc::default(), moved }
     }
 
     /// Opens a session without attaching. Returns `None` if dialing or the handshake fails.
@@ -110,7 +106,7 @@ impl TestWorker {
         start_session(self.id, link, (Role::Worker, credential), Arc::new(self.clone())).await
     }
 
-    /// Number of start commands received.
+    /// Number of deployments received.
     pub(crate) fn start_count(&self) -> usize {
         self.state.lock().unwrap().starts
     }
@@ -140,7 +136,7 @@ impl TestWorker {
             epoch: Epoch(0),
             published: vec![],
             ephemeral: false,
-            level: longshore_wire::level::FLEET,
+            level: longshore_wire::level::CURRENT,
             report: self.report(),
         };
         let reply = session.request(class::ATTACH, encode(&attach), TEST_TIMEOUT).await;
@@ -180,7 +176,8 @@ impl TestWorker {
     fn execute(&self, command: WorkerCommand) {
         let mut state = self.state.lock().unwrap();
         match command {
-            WorkerCommand::Start(spec) => {
+            WorkerCommand::Deploy(deployment) => {
+                let spec = deployment.spec;
                 state.starts += 1;
                 state.tasks.retain(|task| task.task != spec.task);
                 state.tasks.push(TaskStatus {
@@ -199,7 +196,6 @@ impl TestWorker {
                     delivery: None,
                 });
             }
-            WorkerCommand::Deploy(_) => panic!("a worker of release 0.1.0 must not get a deployment"),
             WorkerCommand::Stop { task, .. } => state.tasks.retain(|status| status.task != task),
             WorkerCommand::SetState { desired } => state.desired = desired,
             WorkerCommand::DropArchives { digests } => state.archives.retain(|digest| !digests.contains(digest)),
@@ -219,6 +215,10 @@ impl SessionHandler for TestWorker {
                     Ok(Bytes::new())
                 });
             }
+            (class::FETCH, None) => {
+                self.state.lock().unwrap().archives.push(decode::<ArchiveHead>(&request.body).unwrap().digest);
+                Ok(encode(&true).into())
+            }
             (class::LOGS, Some(_)) => {
                 let lines = b"2026-01-01T00:00:00.000Z 1 stdout F a line\n".to_vec();
                 Ok(encode(&LogPage { lines, ..LogPage::default() }).into())
@@ -236,21 +236,9 @@ impl SessionHandler for TestWorker {
     }
 
     fn notify(&self, _session: &Session, head: Head<'_>, body: Bytes) {
-        assert_eq!(head.class, class::MOVED);
-        self.moved.send_replace(Some(decode::<Moved>(&body).unwrap().owner));
-    }
-
-    fn open(&self, _session: &Session, head: Head<'_>, body: Bytes, mut stream: Stream) {
-        assert_eq!(head.class, class::ARCHIVE);
-        let this = self.clone();
-        self.streams.spawn(async move {
-            let ArchiveHead { digest, size, .. } = decode(&body).unwrap();
-            let mut bytes = Vec::new();
-            stream.read_to_end(&mut bytes).await.unwrap();
-            assert_eq!(bytes.len() as u64, size);
-            this.state.lock().unwrap().archives.push(digest);
-            stream.shutdown().await.unwrap();
-        });
+        if head.class == class::MOVED {
+            self.moved.send_replace(Some(decode::<Moved>(&body).unwrap().owner));
+        }
     }
 }
 

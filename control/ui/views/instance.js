@@ -13,7 +13,7 @@ import { Delivery } from "./delivery.js";
 import { UnplacedTasks, describePlacement, describeReservation } from "./placement.js";
 import { RollBack, Upgrade, getInstance, postToInstance } from "./plans.js";
 import { OwnProblems, problemsOfInstance } from "./problems.js";
-import { FailedChanges, MissingProtections, OutdatedSecrets, RolloutProgress, currentRollouts } from "./rollout.js";
+import { FailedChanges, OutdatedSecrets, RolloutProgress, currentRollouts } from "./rollout.js";
 import { TasksAndLogs } from "./tasks.js";
 
 /** @import { AppDetails, Instance, RolloutOptions, Status, Summary, Window } from "api" */
@@ -57,7 +57,6 @@ export function InstanceView({ name, query }) {
           <${TasksAndLogs} instance=${name} query=${query} defaultTask=${failedTask(instance)} />
         </div>
         <div>
-          ${instance.unprotected && html`<${MissingProtections} workers=${instance.unprotected} />`}
           <${Panel} title="Versions" id="versions">${versionTable(instance, versions, app.data)}<//>
           ${(instance.specifications?.length ?? 0) > 1 && html`<${Panel} title="Specifications" id="specifications">${specificationTable(instance)}<//>`}
           <${Panel} title="Details">${details(instance)}<//>

@@ -1,25 +1,17 @@
 // The progress of an instance's rollouts, and the tasks that its changes have not reached.
 
 import { isSiteLimited } from "../api.js";
-import { formatCount, formatDateTime, formatNames, formatNumber, humanize, toSentence } from "../format.js";
+import { formatCount, formatDateTime, formatNumber, humanize, toSentence } from "../format.js";
 import { html } from "../html.js";
 import { Note, Panel, detail, renderMessage } from "../parts.js";
 import { withQuery } from "../route.js";
 import { Bar, State } from "../states.js";
 import { Promote, Retry, SwitchNow } from "./plans.js";
 
-/** @import { FailedChange, Instance, OutdatedSecret, Rollout, UnprotectedWorkers } from "api" */
+/** @import { FailedChange, Instance, OutdatedSecret, Rollout } from "api" */
 
 /** Never green: that a task was updated does not mean that it works now. */
 const PROGRESS_TONES = { updated: "busy", failed: "bad" };
-
-/** @type {Record<string, string>} What happens on a worker that lacks each protection. */
-const MISSING_PROTECTIONS = {
-  prepare: "A task is stopped before its new version is known to be able to start.",
-  local_rollback: "A task that fails after a missed rollout does not go back to its last good version.",
-  window: "Tasks switch outside the maintenance window.",
-  run_to_completion: "A new secret value interrupts a running job.",
-};
 
 /**
  * Returns the rollouts worth showing: the latest, and an unfinished rollout of secrets alongside it.
@@ -129,14 +121,4 @@ export const OutdatedSecrets = ({ secrets = [] }) => secrets.length > 0 && html`
           </a>
         </li>`)}
     </ul>
-  <//>`;
-
-/** @param {{workers: UnprotectedWorkers}} props */
-export const MissingProtections = ({ workers: { count, nodes, lacks } }) => html`
-  <${Panel} title="Missing protections" id="unprotected">
-    <div class="total">
-      <p>On ${formatCount(count, "worker")}: ${formatNames(nodes, count)}</p>
-      <ul>${lacks.map((protection) => html`<li><${State} tone="warn">${MISSING_PROTECTIONS[protection] ?? humanize(protection)}<//></li>`)}</ul>
-      <p class="muted">Upgrade these workers to protect their tasks.</p>
-    </div>
   <//>`;

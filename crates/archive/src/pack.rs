@@ -62,8 +62,6 @@ pub struct PackOptions {
 pub struct Destination {
     /// The CPUs of the workers that can run projects, as images name them.
     pub architectures: BTreeSet<String>,
-    /// Whether its nodes read [`HUGE_FORMAT`].
-    pub accepts_huge: bool,
 }
 
 /// Asks the cluster that will get an archive. Packing does so only for an app with images, and at most once.
@@ -246,9 +244,7 @@ pub fn pack_with_progress(
     let Projects { mut images, mounts, warnings: of_projects, .. } = projects;
     warnings.extend(of_projects);
     // `pack_images` needs the same feature level as a huge archive.
-    let has_packed_images = app.flows.values().any(|flow| !flow.settings.packed_images.is_empty());
-    let accepts_huge = || has_packed_images || session.destination().is_ok_and(|it| it.accepts_huge);
-    warnings.extend(size::fit(&files, &mut images, &accepts_huge)?);
+    warnings.extend(size::fit(&files, &mut images)?);
     let services = session.services;
     files.extend(images.entries());
     // A module under a symlinked directory replaces the file that its path resolves to.

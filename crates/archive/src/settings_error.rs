@@ -1,4 +1,4 @@
-//! Errors in a flow's settings. The same checks run on `app.toml`, on a manifest and on a start command, so the caller
+//! Errors in a flow's settings. The same checks run on `app.toml`, on a manifest and on a deployment, so the caller
 //! adds where the setting is.
 
 /// A setting of a flow that is invalid.

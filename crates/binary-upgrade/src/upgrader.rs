@@ -3,8 +3,8 @@
 use crate::inspect::{VersionInfo, inspect, troy_release};
 use crate::store::BinaryStore;
 use crate::troy::{self, TroyStore};
-use longshore_wire::upgrade::UpgradeState;
-use longshore_wire::{Code, Digest, Failure, replay};
+use longshore_wire::upgrade::{UpgradeState, wrong_binary};
+use longshore_wire::{Code, Digest, Failure};
 use rustix::fs::statvfs;
 use std::fs;
 use std::future::pending;
@@ -142,7 +142,7 @@ impl Upgrader {
             troy.add(&incoming.path, incoming.sha256, &release).map_err(|error| write_failure(&error))?;
             return troy.state(incoming.sha256).ok_or_else(|| write_failure(&io::ErrorKind::NotFound.into()));
         }
-        let version = version.map_err(|cause| replay::wrong_binary(std::env::consts::ARCH, cause))?;
+        let version = version.map_err(|cause| wrong_binary(std::env::consts::ARCH, cause))?;
         check(&version)?;
         let sha256 = incoming.sha256;
         let state = UpgradeState::Ready(version.release);

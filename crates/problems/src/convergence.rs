@@ -59,8 +59,7 @@ fn waits_for_window(inputs: &Inputs, instance: &Instance) -> bool {
     let freeze = instance.freeze();
     let mut tasks = inputs.state.flows().placed_tasks(instance);
     inputs.state.rollouts().is_waiting_for_window(instance)
-        && !tasks
-            .any(|(task, node)| task.phase() == Some(Phase::Due) && !node.is_disconnected() && !freeze.matches(node))
+        && !tasks.any(|(task, node)| task.phase() == Some(Phase::Due) && node.takes_changes() && !freeze.matches(node))
 }
 
 fn placement_reason(inputs: &Inputs, instance: &Instance) -> Option<(Reason, Option<String>)> {
@@ -90,6 +89,7 @@ fn process_reason(
     (view, condition): (&TaskView, &Condition),
 ) -> Option<Reason> {
     let is_offline = inputs.worker_state(task.node) == Some(NodeState::NotConnected);
+    let is_passed_by = inputs.state.nodes().node(task.node).is_some_and(|node| node.is_below_floor());
     let desired = match instance.desired_state {
         DesiredInstanceState::Running => TaskState::Running,
         DesiredInstanceState::Paused => TaskState::Paused,
@@ -107,6 +107,9 @@ fn process_reason(
         // The site is down, or may be, so the loss of its worker excuses nothing.
         _ if task.is_adopting() && desired == TaskState::Running => Some(Reason::Adoption),
         state if is_offline && !state.is_final() => Some(Reason::NotConnected),
+        state if is_passed_by && state != desired && !state.is_final() && !condition.has_failed && !is_scheduled => {
+            Some(Reason::NotConnected)
+        }
         _ if task.is_hand_run() && desired == TaskState::Running => hand_run_reason(inputs, instance, task),
         _ if verdict.is_persistent() && is_failing_now(inputs, task, view.state) => {
             Some(if is_being_replaced(instance, task) { Reason::Problem } else { Reason::Failed })
@@ -168,7 +171,7 @@ fn is_being_replaced(instance: &Instance, task: &Task) -> bool {
 /// Why a task on a connected worker does not run the instance's specification, unless it waits for a window or an operator.
 fn change_reason(inputs: &Inputs, instance: &Instance, task: &Task, view: &TaskView) -> Option<Reason> {
     let node = inputs.state.nodes().node(task.node)?;
-    let is_offline = inputs.worker_state(task.node) == Some(NodeState::NotConnected);
+    let is_offline = inputs.worker_state(task.node) == Some(NodeState::NotConnected) || node.is_below_floor();
     if instance.desired_state == DesiredInstanceState::Stopped || is_offline || instance.freeze().matches(node) {
         return None;
     }

@@ -43,7 +43,7 @@ pub fn recovery(scan: &Scan, worker: NodeId, before: &MachineHealth) -> Recovery
         return Recovery::Pending("its worker is not connected".to_owned());
     };
     // Settings fill no disk. The worker's restart only measures it sooner.
-    let is_configured = state.queue().due(worker).first().is_some_and(|entry| !entry.is_reboot());
+    let is_configured = state.queue().due(state.nodes(), worker).first().is_some_and(|entry| !entry.is_reboot());
     let is_new = |finding: &&Finding| {
         !(is_configured && finding.kind == ProblemKind::DiskFull)
             && identify(scan, finding).iter().any(|id| !before.problems.contains(id))

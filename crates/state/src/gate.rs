@@ -140,16 +140,12 @@ impl<'a> Gate<'a> {
         let state = task.status.as_ref().map(|status| status.state);
         let condition = flows.reported_condition(task);
         // A worker that restarts for new settings is back in a moment, so a task that did not work still counts as such.
-        let is_still_down = || !condition.works() && self.state.queue().is_configuring(node.id);
+        let is_still_down = || !condition.works() && self.state.queue().is_configuring(self.state.nodes(), node.id);
         let is_connected = !node.is_disconnected() || is_still_down();
         let is_drained = node.desired_state == DesiredNodeState::Drained;
         let is_wanted = instance.desired_state == DesiredInstanceState::Running && !is_drained;
         let is_stopping = state == Some(TaskState::Stopping) || (is_drained && state == Some(TaskState::Running));
         let is_broken = is_connected && condition.has_failed;
-        // A task that is still paused is about to resume, but a worker before 0.5.0 first downloads its next version.
-        let stays_paused = state == Some(TaskState::Paused)
-            && task.running_version() != task.version
-            && !self.state.nodes().can_stage(node.id);
         let availability = match self.reboots.get(&node.id).map(|target| target.state()) {
             None if is_connected && is_stopping => Availability::Changing,
             _ if !is_wanted || !task.should_run() || task.is_done() => Availability::Idle,
@@ -157,7 +153,11 @@ impl<'a> Gate<'a> {
             Some(_) => Availability::NotReady,
             None if !is_connected => Availability::Offline,
             None if task.is_adopting() => Availability::Changing,
-            None if let Some(availability) = self.availability_in_wave(instance, task) => availability,
+            None if !node.is_below_floor()
+                && let Some(availability) = self.availability_in_wave(instance, task) =>
+            {
+                availability
+            }
             // Its worker looks for a hand-run project only after the download.
             None if state == Some(TaskState::Fetching)
                 && !is_broken
@@ -165,7 +165,7 @@ impl<'a> Gate<'a> {
             {
                 Availability::OnTrial
             }
-            None if !condition.works() || stays_paused => Availability::NotReady,
+            None if !condition.works() => Availability::NotReady,
             None if self.running_reader(&instance.name, node.id).is_some() => Availability::InRun,
             None => Availability::Ready,
         };

@@ -53,8 +53,6 @@ pub struct Placer {
     instances: BTreeMap<String, InstanceTracker>,
     /// The Unix time in milliseconds; `None` if plans must not wait for a worker that has an instance's data.
     now_ms: Option<u64>,
-    /// Whether the last plan was made below feature level 10, where ports do not count.
-    is_legacy: bool,
 }
 
 impl Placer {
@@ -117,11 +115,6 @@ impl Placer {
 
     /// Compares the state with that of the last plan, and updates the workers' loads and the workers to re-examine.
     fn track_changes(&mut self, state: &State) {
-        let is_legacy = state.flows.nodes().replays_old_rollouts();
-        if is_legacy != self.is_legacy {
-            *self =
-                Self { only_instance: self.only_instance.take(), now_ms: self.now_ms, is_legacy, ..Self::default() };
-        }
         let last_state = std::mem::replace(&mut self.last_state, state.for_placer());
         let mut changed_instances: Vec<&String> = last_state
             .flows
@@ -290,6 +283,7 @@ mod tests {
             node.id = NodeId::from_u128(number.into());
             node.short_id = ShortId(number);
             node.state = NodeState::Ready;
+            node.level = crate::LEVEL;
             node.runtimes = ["exec".into()].into();
             state.nodes_mut().insert_node(node);
         }

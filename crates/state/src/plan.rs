@@ -145,7 +145,6 @@ impl State {
                     plan.separated.entry(user.upstream.service.clone()).or_default().insert(user.node.id);
                 }
             }
-            plan.warnings.extend(after.flows.min_ready_warning(Some(earlier), instance, &plan.start));
             if named.is_some() {
                 after.plan_dangers(command, earlier, instance, &mut plan);
             }

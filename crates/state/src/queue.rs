@@ -32,7 +32,7 @@ use crate::event::CLUSTER_ACTOR;
 use crate::nodes::Nodes;
 use crate::secrets::Sealed;
 use imbl::{OrdMap, OrdSet};
-use longshore_wire::level::{GATE, MAINTENANCE, SAFE_CHANGES, STORED_SETTINGS};
+use longshore_wire::level::{GATE, MAINTENANCE, SAFE_CHANGES, SAFE_DEFAULTS, STORED_SETTINGS};
 use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, RequestId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -82,6 +82,7 @@ impl QueueCommand {
     /// The feature level that the command needs. What follows an `Add` needs no more than that did.
     pub(crate) fn level(&self) -> u32 {
         match self {
+            Self::Add { request, .. } if request.action == Action::Upgrade => SAFE_DEFAULTS,
             Self::Add { request, .. } if matches!(request.action, Action::Reboot { force: true, .. }) => GATE,
             Self::Start { clearance: Some(_), .. } => GATE,
             Self::Add { request, .. } if request.action.is_maintenance() || request.max_failures.is_some() => {
@@ -120,6 +121,8 @@ pub struct Queue {
     entries: OrdMap<u64, Arc<Entry>>,
     /// An index of the targets that have not ended, in each worker's order.
     unfinished: OrdSet<(NodeId, u64)>,
+    /// The upgrades among them.
+    upgrades: OrdSet<(NodeId, u64)>,
     pub(crate) overlays: Overlays,
 }
 
@@ -138,12 +141,18 @@ impl Queue {
         self.entries().find(|entry| entry.request.id == id)
     }
 
-    /// The entry that a worker is running, or else those that it may start next, oldest first.
-    pub fn due(&self, worker: NodeId) -> Vec<&Entry> {
+    /// The entry that a worker is running, or else those that it may start next, oldest first. The earlier entries of a
+    /// worker below the floor wait for its upgrade, so that overtakes them.
+    pub fn due(&self, nodes: &Nodes, worker: NodeId) -> Vec<&Entry> {
+        let is_started = |entry: &Entry| entry.target(worker).is_some_and(|it| it.state() == TargetState::Started);
+        let upgrade = self.upgrades.range((worker, 0)..=(worker, u64::MAX)).next().map(|(_, seq)| &*self.entries[seq]);
+        if let Some(upgrade) = upgrade.filter(|entry| is_started(entry)) {
+            return vec![upgrade];
+        }
         let mut due = Vec::new();
         let unfinished = self.unfinished.range((worker, 0)..=(worker, u64::MAX));
         for entry in unfinished.filter_map(|(_, seq)| self.entries.get(seq)).map(Arc::as_ref) {
-            if entry.target(worker).is_some_and(|target| target.state() == TargetState::Started) {
+            if is_started(entry) {
                 return vec![entry];
             }
             due.push(entry);
@@ -151,7 +160,8 @@ impl Queue {
                 break;
             }
         }
-        due
+        let is_below_floor = nodes.node(worker).is_some_and(|node| node.is_below_floor());
+        upgrade.filter(|_| is_below_floor).map_or(due, |upgrade| vec![upgrade])
     }
 
     /// The replacements that have yet to try the settings of their predecessors. The cluster queues nothing else.
@@ -239,9 +249,12 @@ impl Queue {
         if entry.counts[TargetState::Started] == 0 && has_left_wave {
             entry.wave_size = 0;
         }
+        let is_upgrade = entry.is_upgrade();
         if has_ended {
             self.unfinished.remove(&(worker, seq));
+            self.upgrades.remove(&(worker, seq));
         } else {
+            self.upgrades.extend(is_upgrade.then_some((worker, seq)));
             self.unfinished.insert((worker, seq));
         }
     }

@@ -1,5 +1,7 @@
 //! Computes the steps that take a worker from its last report to its desired state.
 //!
+//! A worker below the floor keeps its tasks, and is only told to stop one or to change its state.
+//!
 //! The functions here are pure. The worker's proxy executes the steps, waits for them, and tracks their attempts.
 
 use crate::flows::restore::instance_of;
@@ -8,7 +10,7 @@ use crate::machine::State;
 use crate::nodes::record::Node;
 use longshore_wire::delivery::EventLosses;
 use longshore_wire::deployment::Deployment;
-use longshore_wire::level::{DURABLE_WORKERS, SAFE_CHANGES};
+use longshore_wire::level::FLOOR;
 use longshore_wire::task::{DesiredNodeState, NodeState, TaskSpec, TaskStatus};
 use longshore_wire::worker::Report;
 use longshore_wire::{Digest, NodeId, TaskId};
@@ -33,7 +35,7 @@ impl<'a> Reconciliation<'a> {
         if state.flows.would_adopt(worker, &report.tasks) {
             return None;
         }
-        Some(Self { state, worker, report, level, desired: DesiredState::for_worker(state, node, level, report) })
+        Some(Self { state, worker, report, level, desired: DesiredState::for_worker(state, node, report) })
     }
 
     /// The tasks that the worker should run.
@@ -52,26 +54,25 @@ impl<'a> Reconciliation<'a> {
         let is_referenced =
             |digest: &Digest| runs_lost_version || flows.archives().version(self.worker, *digest).is_some();
         let referenced = self.report.archives.iter().copied().filter(is_referenced).collect();
-        let mut steps = steps(&self.desired, self.report, &referenced);
-        if self.level >= DURABLE_WORKERS {
-            let archive_repairs = repair_steps(&self.desired, self.report).into_iter().chain(self.fallback_repairs());
-            for repair in archive_repairs.chain(self.secret_repairs()) {
-                if !steps.contains(&repair) {
-                    steps.push(repair);
-                }
+        let repairs = repair_needs(&self.desired, self.report).into_iter().chain(self.fallback_repairs());
+        let mut needs = needs(&self.desired, self.report, &referenced);
+        for repair in repairs.chain(self.secret_repairs()) {
+            if !needs.contains(&repair) {
+                needs.push(repair);
             }
         }
-        let is_too_new = |digest| self.state.flows.archives().level_of(self.worker, digest) > self.level;
-        let sendable = |step: Step| match step {
-            // The worker would ignore features above its level. An older version of the task keeps running.
-            _ if step.archive().is_some_and(is_too_new) => None,
-            // A stop command carries no revision, so a start must not overtake it.
-            Step::Start(spec) if is_stopping(&spec.task) => None,
-            Step::Start(spec) => self.start_step(spec),
-            Step::Stop(task, ..) => self.stop_step(task),
-            other => Some(other),
+        // The worker would ignore features above its level. An older version of the task keeps running.
+        let is_too_new = |digest| self.level < FLOOR || flows.archives().level_of(self.worker, digest) > self.level;
+        let step = |need| match need {
+            Need::Archive(digest) => (!is_too_new(digest)).then_some(Step::Push(digest)),
+            // A stop command carries no revision, so a deployment must not overtake it.
+            Need::Task(spec) if is_too_new(spec.digest) || is_stopping(&spec.task) => None,
+            Need::Task(spec) => self.deploy_step(&spec.task),
+            Need::Stop(task) => self.stop_step(task.clone()),
+            Need::State(desired) => Some(Step::SetState(desired)),
+            Need::DropArchives(digests) => (self.level >= FLOOR).then_some(Step::DropArchives(digests)),
         };
-        steps.into_iter().filter_map(sendable).collect()
+        needs.into_iter().filter_map(step).collect()
     }
 
     /// Returns the step that stops a reported task, or `None` if it must stay, or the report will assign it again.
@@ -86,7 +87,7 @@ impl<'a> Reconciliation<'a> {
                 return None;
             }
             // Only then are the worker's reports of the task committed, so that the counts will match.
-            if self.desired.uses_deployments && task.must_stop() && task.may_run(status.revision) {
+            if task.must_stop() && task.may_run(status.revision) {
                 recorded_losses = Some(task.delivery_status().map(|delivery| delivery.losses).unwrap_or_default());
             }
         }
@@ -94,13 +95,13 @@ impl<'a> Reconciliation<'a> {
     }
 
     /// Returns the step that sends a specification to the worker, or `None` if it must be withheld.
-    fn start_step(&self, spec: Box<TaskSpec>) -> Option<Step> {
-        let task = self.state.flows.task(&spec.task)?;
+    fn deploy_step(&self, id: &TaskId) -> Option<Step> {
+        let task = self.state.flows.task(id)?;
         if self.state.flows.ended_jobs().must_retry_elsewhere(task) {
             return None;
         }
         if status_of(self.report, &task.id).is_some_and(|status| task.would_inherit_losses(status)) {
-            return self.stop_step(spec.task);
+            return self.stop_step(id.clone());
         }
         // A new task would start beside an unmanaged one, with the labels of the worker's old group, or without the
         // settings of its predecessor.
@@ -116,11 +117,6 @@ impl<'a> Reconciliation<'a> {
             return None;
         }
         let lacks_secret = self.state.flows.resolver().secret_error(task).is_some();
-        if !self.desired.uses_deployments {
-            // A start command takes effect at once, so it would bypass the wave of a task that has a process.
-            let awaits_wave = task.is_staged() && status_of(self.report, &task.id).is_some();
-            return (!lacks_secret && !awaits_wave).then_some(Step::Start(spec));
-        }
         // A worker that already has the task must learn that a secret is gone, so that it erases the value.
         if lacks_secret && status_of(self.report, &task.id).is_none() {
             return None;
@@ -128,19 +124,19 @@ impl<'a> Reconciliation<'a> {
         Some(Step::Deploy(Box::new(self.state.flows.deployments().of(task)?)))
     }
 
-    /// Returns the steps that send a task again, so that its worker erases a secret.
-    fn secret_repairs(&self) -> impl Iterator<Item = Step> {
+    /// Returns the tasks to send again, so that their worker erases a secret.
+    fn secret_repairs(&self) -> impl Iterator<Item = Need<'_>> {
         let flows = &self.state.flows;
         let must_erase = move |task: &Task| !task.is_done() && flows.resolver().secrets_to_erase(task).next().is_some();
         let specs = self.desired.tasks.iter().filter(move |spec| {
             status_of(self.report, &spec.task).is_some_and(TaskStatus::has_unlisted_secrets)
                 && flows.task(&spec.task).is_some_and(must_erase)
         });
-        specs.map(|spec| Step::Start(Box::new(spec.clone())))
+        specs.map(Need::Task)
     }
 
-    /// Returns the steps that resend the lost archives of the versions that tasks still run, or may return to.
-    fn fallback_repairs(&self) -> Vec<Step> {
+    /// Returns the lost archives of the versions that tasks still run, or may return to.
+    fn fallback_repairs(&self) -> Vec<Need<'_>> {
         let mut lost = Vec::new();
         for spec in &self.desired.tasks {
             let Some(status) = status_of(self.report, &spec.task) else { continue };
@@ -153,7 +149,7 @@ impl<'a> Reconciliation<'a> {
                 lost.extend(stored.map(|stored| stored.digest).filter(|digest| !self.report.archives.contains(digest)));
             }
         }
-        lost.into_iter().map(Step::Push).collect()
+        lost.into_iter().map(Need::Archive).collect()
     }
 }
 
@@ -166,12 +162,10 @@ struct DesiredState {
     grace_ms: Option<u64>,
     /// The tasks that the worker should run.
     tasks: Vec<TaskSpec>,
-    /// Whether the tasks are sent as deployments, which do not wait for their archives.
-    uses_deployments: bool,
 }
 
 impl DesiredState {
-    fn for_worker(state: &State, node: &Node, level: u32, report: &Report) -> Self {
+    fn for_worker(state: &State, node: &Node, report: &Report) -> Self {
         let spec = |task: &Task| {
             let spec = state.flows.deployments().spec(task)?;
             if !task.is_done() {
@@ -185,9 +179,18 @@ impl DesiredState {
             state: node.desired_state,
             grace_ms: node.grace_ms,
             tasks: state.flows.tasks.desired_on(node.id).filter_map(spec).collect(),
-            uses_deployments: level.min(state.level()) >= SAFE_CHANGES,
         }
     }
+}
+
+/// A difference between a worker's report and its desired state.
+#[derive(Debug, PartialEq)]
+enum Need<'a> {
+    Archive(Digest),
+    Task(&'a TaskSpec),
+    Stop(&'a TaskId),
+    State(DesiredNodeState),
+    DropArchives(Vec<Digest>),
 }
 
 /// One step toward the desired state. The steps of one reconciliation are independent of each other.
@@ -195,8 +198,6 @@ impl DesiredState {
 pub enum Step {
     /// Send this archive.
     Push(Digest),
-    /// Start this task, whose archive is on the worker.
-    Start(Box<TaskSpec>),
     /// Have the worker prepare this specification, and then switch to it. Its archive may be sent in parallel.
     Deploy(Box<Deployment>),
     /// Stop this task, with a grace period in milliseconds, and the losses that the state has from it.
@@ -212,7 +213,7 @@ pub enum Step {
 pub enum StepKey {
     /// Sends the archive with this digest to the worker.
     Push(Digest),
-    /// Starts or deploys a task. The pair is the specification's revision and update number, so that a newer start does
+    /// Deploys a task. The pair is the specification's revision and update number, so that a newer start does
     /// not wait for an older one.
     Start(TaskId, (u64, u64)),
     Stop(TaskId),
@@ -221,28 +222,17 @@ pub enum StepKey {
 }
 
 impl StepKey {
-    /// The key of the step that starts or deploys this specification.
+    /// The key of the step that deploys this specification.
     pub fn start(spec: &TaskSpec) -> Self {
         Self::Start(spec.task.clone(), (spec.revision, spec.update))
     }
 }
 
 impl Step {
-    /// The archive whose feature level the worker must support for this step.
-    fn archive(&self) -> Option<Digest> {
-        match self {
-            Self::Push(digest) => Some(*digest),
-            Self::Start(spec) => Some(spec.digest),
-            Self::Deploy(deployment) => Some(deployment.spec.digest),
-            _ => None,
-        }
-    }
-
     /// Returns the identity under which this step is tracked while it is in progress.
     pub fn key(&self) -> StepKey {
         match self {
             Self::Push(digest) => StepKey::Push(*digest),
-            Self::Start(spec) => StepKey::start(spec),
             Self::Deploy(deployment) => StepKey::start(&deployment.spec),
             Self::Stop(task, ..) => StepKey::Stop(task.clone()),
             Self::SetState(desired) => StepKey::SetState(*desired),
@@ -264,45 +254,40 @@ fn status_of<'a>(report: &'a Report, task: &TaskId) -> Option<&'a TaskStatus> {
     report.tasks.iter().find(|status| status.task == *task)
 }
 
-/// Returns the steps from `report` to the desired state, with [`Step::Start`] for every task that must be sent.
-/// `referenced` holds the reported archives that some app references.
-fn steps(desired: &DesiredState, report: &Report, referenced: &BTreeSet<Digest>) -> Vec<Step> {
-    let desired_tasks = &desired.tasks;
-    let mut steps = Vec::new();
+/// Compares `report` with the desired state. `referenced` holds the reported archives that some app references.
+fn needs<'a>(desired: &'a DesiredState, report: &'a Report, referenced: &BTreeSet<Digest>) -> Vec<Need<'a>> {
+    let mut needs = Vec::new();
     if !satisfies(report.state, desired.state) {
-        steps.push(Step::SetState(desired.state));
+        needs.push(Need::State(desired.state));
     }
-    let mut pushed = BTreeSet::new();
-    for spec in desired_tasks {
+    let mut missing = BTreeSet::new();
+    for spec in &desired.tasks {
         // A higher revision on the worker means that this node's state is behind, and will catch up.
         let status = status_of(report, &spec.task);
         if status.is_some_and(|status| (status.revision, status.update) >= (spec.revision, spec.update)) {
             continue;
         }
-        let has_archive = report.archives.contains(&spec.digest);
-        if has_archive || desired.uses_deployments {
-            steps.push(Step::Start(Box::new(spec.clone())));
-        }
-        if !has_archive && pushed.insert(spec.digest) {
-            steps.push(Step::Push(spec.digest));
+        needs.push(Need::Task(spec));
+        if !report.archives.contains(&spec.digest) && missing.insert(spec.digest) {
+            needs.push(Need::Archive(spec.digest));
         }
     }
-    let extra = report.tasks.iter().filter(|status| desired_tasks.iter().all(|spec| spec.task != status.task));
-    steps.extend(extra.map(|status| Step::Stop(status.task.clone(), desired.grace_ms, None)));
+    let extra = report.tasks.iter().filter(|status| desired.tasks.iter().all(|spec| spec.task != status.task));
+    needs.extend(extra.map(|status| Need::Stop(&status.task)));
     // Delete archives only on an idle worker: during a change, an archive may be needed again shortly.
     let unused: Vec<_> = report.archives.iter().filter(|digest| !referenced.contains(digest)).copied().collect();
-    if steps.is_empty() && !unused.is_empty() {
-        steps.push(Step::DropArchives(unused));
+    if needs.is_empty() && !unused.is_empty() {
+        needs.push(Need::DropArchives(unused));
     }
-    steps
+    needs
 }
 
-/// Returns the steps that send the missing archives of tasks that the worker already has, if they may still start a
+/// Returns the missing archives of tasks that the worker already has, if they may still start a
 /// process. Such an archive was lost, or belongs to a deployment that is waiting for it.
-fn repair_steps(desired: &DesiredState, report: &Report) -> Vec<Step> {
+fn repair_needs(desired: &DesiredState, report: &Report) -> Vec<Need<'static>> {
     let is_live = |spec: &&TaskSpec| status_of(report, &spec.task).is_some_and(|status| !status.state.is_final());
     let missing = desired.tasks.iter().filter(|spec| !report.archives.contains(&spec.digest));
-    missing.filter(is_live).map(|spec| Step::Push(spec.digest)).collect()
+    missing.filter(is_live).map(|spec| Need::Archive(spec.digest)).collect()
 }
 
 #[cfg(test)]
@@ -339,72 +324,72 @@ mod tests {
         }
     }
 
-    /// Returns the desired state of a ready worker that should run these tasks, sent as plain start commands.
+    /// Returns the desired state of a ready worker that should run these tasks.
     fn desired_state(tasks: &[TaskSpec]) -> DesiredState {
-        DesiredState { state: DesiredNodeState::Ready, grace_ms: None, tasks: tasks.to_vec(), uses_deployments: false }
+        DesiredState { state: DesiredNodeState::Ready, grace_ms: None, tasks: tasks.to_vec() }
     }
 
     #[test]
     fn state_is_set_until_the_worker_reports_it() {
         let drained = DesiredState { state: DesiredNodeState::Drained, ..desired_state(&[]) };
-        let steps_for = |state| steps(&drained, &Report { state, ..report(&[], &[]) }, &BTreeSet::new());
-        for state in [NodeState::Ready, NodeState::Standby] {
-            assert_eq!(steps_for(state), [Step::SetState(DesiredNodeState::Drained)]);
+        let (referenced, reports) =
+            (BTreeSet::new(), |states: [_; 2]| states.map(|state| Report { state, ..report(&[], &[]) }));
+        for report in reports([NodeState::Ready, NodeState::Standby]) {
+            assert_eq!(needs(&drained, &report, &referenced), [Need::State(DesiredNodeState::Drained)]);
         }
-        assert_eq!((steps_for(NodeState::Stopping), steps_for(NodeState::Stopped)), (vec![], vec![]));
+        for report in reports([NodeState::Stopping, NodeState::Stopped]) {
+            assert_eq!(needs(&drained, &report, &referenced), []);
+        }
         let stopped = Report { state: NodeState::Stopped, ..report(&[], &[]) };
-        assert_eq!(steps(&desired_state(&[]), &stopped, &BTreeSet::new()), [Step::SetState(DesiredNodeState::Ready)]);
+        assert_eq!(needs(&desired_state(&[]), &stopped, &BTreeSet::new()), [Need::State(DesiredNodeState::Ready)]);
     }
 
     #[test]
-    fn missing_archive_is_pushed_once_before_its_tasks_start() {
-        let desired = [spec("a-1", 5, 7), spec("b-1", 5, 7)];
-        assert_eq!(steps(&desired_state(&desired), &report(&[], &[]), &BTreeSet::new()), [Step::Push(Digest([7; 32]))]);
-        let started = steps(&desired_state(&desired), &report(&[("b-1", 5)], &[7]), &BTreeSet::from([Digest([7; 32])]));
-        assert_eq!(started, [Step::Start(Box::new(desired[0].clone()))]);
+    fn missing_archive_is_sent_once_for_all_its_tasks() {
+        let desired = desired_state(&[spec("a-1", 5, 7), spec("b-1", 5, 7)]);
+        let expected = [Need::Task(&desired.tasks[0]), Need::Archive(Digest([7; 32])), Need::Task(&desired.tasks[1])];
+        assert_eq!(needs(&desired, &report(&[], &[]), &BTreeSet::new()), expected);
     }
 
     #[test]
     fn deployment_is_sent_at_once_and_its_archive_until_it_arrives() {
-        let desired = DesiredState { uses_deployments: true, ..desired_state(&[spec("a-1", 5, 7)]) };
-        let push = Step::Push(Digest([7; 32]));
-        let start = Step::Start(Box::new(desired.tasks[0].clone()));
-        assert_eq!(steps(&desired, &report(&[("a-1", 4)], &[]), &BTreeSet::new()), [start, push.clone()]);
+        let desired = desired_state(&[spec("a-1", 5, 7)]);
+        let expected = [Need::Task(&desired.tasks[0]), Need::Archive(Digest([7; 32]))];
+        assert_eq!(needs(&desired, &report(&[("a-1", 4)], &[]), &BTreeSet::new()), expected);
         let acknowledged = report(&[("a-1", 5)], &[]);
-        assert_eq!(steps(&desired, &acknowledged, &BTreeSet::new()), []);
-        assert_eq!(repair_steps(&desired, &acknowledged), [push]);
+        assert_eq!(needs(&desired, &acknowledged, &BTreeSet::new()), []);
+        assert_eq!(repair_needs(&desired, &acknowledged), [Need::Archive(Digest([7; 32]))]);
     }
 
     #[test]
     fn lost_archive_of_a_running_task_is_sent_again() {
         let desired = desired_state(&[spec("a-1", 5, 7)]);
-        assert_eq!(repair_steps(&desired, &report(&[("a-1", 5)], &[])), [Step::Push(Digest([7; 32]))]);
-        assert_eq!(repair_steps(&desired, &report(&[("a-1", 5)], &[7])), []);
+        assert_eq!(repair_needs(&desired, &report(&[("a-1", 5)], &[])), [Need::Archive(Digest([7; 32]))]);
+        assert_eq!(repair_needs(&desired, &report(&[("a-1", 5)], &[7])), []);
     }
 
     #[test]
     fn task_is_started_only_if_its_reported_revision_is_older() {
         let referenced = BTreeSet::from([Digest([7; 32])]);
         let desired = [spec("a-1", 5, 7)];
-        assert_eq!(steps(&desired_state(&desired), &report(&[("a-1", 5)], &[7]), &referenced), []);
+        assert_eq!(needs(&desired_state(&desired), &report(&[("a-1", 5)], &[7]), &referenced), []);
         let updated = [TaskSpec { update: 9, ..spec("a-1", 5, 7) }];
-        assert_eq!(steps(&desired_state(&updated), &report(&[("a-1", 5)], &[7]), &referenced).len(), 1);
-        assert_eq!(steps(&desired_state(&desired), &report(&[("a-1", 6)], &[7]), &referenced), []);
+        assert_eq!(needs(&desired_state(&updated), &report(&[("a-1", 5)], &[7]), &referenced).len(), 1);
+        assert_eq!(needs(&desired_state(&desired), &report(&[("a-1", 6)], &[7]), &referenced), []);
         assert_eq!(
-            steps(&desired_state(&desired), &report(&[("a-1", 4)], &[7]), &referenced),
-            [Step::Start(Box::new(desired[0].clone()))]
+            needs(&desired_state(&desired), &report(&[("a-1", 4)], &[7]), &referenced),
+            [Need::Task(&desired[0])]
         );
     }
 
     #[test]
     fn unwanted_tasks_and_archives_are_removed() {
         let referenced = BTreeSet::new();
-        let stop = Step::Stop(TaskId("a-1".to_owned()), Some(5000), None);
-        let with_grace = DesiredState { grace_ms: Some(5000), ..desired_state(&[]) };
-        assert_eq!(steps(&with_grace, &report(&[("a-1", 5)], &[7]), &referenced), [stop]);
+        let task = TaskId("a-1".to_owned());
+        assert_eq!(needs(&desired_state(&[]), &report(&[("a-1", 5)], &[7]), &referenced), [Need::Stop(&task)]);
         assert_eq!(
-            steps(&desired_state(&[]), &report(&[], &[7]), &referenced),
-            [Step::DropArchives(vec![Digest([7; 32])])]
+            needs(&desired_state(&[]), &report(&[], &[7]), &referenced),
+            [Need::DropArchives(vec![Digest([7; 32])])]
         );
     }
 }

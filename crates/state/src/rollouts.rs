@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Read `stage` and `planner` first. `request` and `options` decide what a command means, and `switch_policy` what a
-//! worker may do by itself. This file chooses between them and `flows::replay`, once for each command.
+//! worker may do by itself.
 
 mod options;
 mod plan_builder;
@@ -25,7 +25,6 @@ pub(crate) use switch_policy::uses_window;
 
 use crate::command::Command;
 use crate::flows::record::{DesiredInstanceState, Instance};
-use crate::flows::replay::evaluation::Evaluator;
 use crate::flows::rollout::RolloutState;
 use crate::flows::rollout::{Rollout, RolloutSubject};
 use crate::flows::tasks::Task;
@@ -61,7 +60,6 @@ impl<'a> Rollouts<'a> {
     pub fn plan(self, request: Command) -> Result<Command, Failure> {
         let state = self.state;
         let plans = match &request {
-            _ if state.flows.nodes().replays_old_rollouts() => return Ok(request),
             Command::Upgrade { instance, to, options, overrides } => {
                 vec![PlanBuilder::plan(state, instance, |builder| request::upgrade(builder, *to, *options, overrides))?]
             }
@@ -82,11 +80,6 @@ impl<'a> Rollouts<'a> {
     /// The commands that advance the rollouts, and the tasks that have missed one.
     pub(crate) fn due_commands(self, timers: &mut Timers) -> Vec<Command> {
         let state = self.state;
-        if state.flows.nodes().replays_old_rollouts() {
-            let unplaced_reason = &|instance: &Instance| Some(state.unplaced(instance, 0)?.reason);
-            let results = Evaluator { timers, unplaced_reason }.evaluate(&state.flows);
-            return results.into_iter().map(Command::EndWave).collect();
-        }
         let active =
             state.flows.instances.iter().filter(|instance| instance.desired_state != DesiredInstanceState::Stopped);
         let plans = active.filter_map(|instance| PlanBuilder::plan_progress(state, instance, timers));
@@ -97,7 +90,7 @@ impl<'a> Rollouts<'a> {
     pub fn stage(self, task: &Task) -> Option<Stage> {
         let instance = self.state.flows.instances.get(&task.instance)?;
         let rollout = instance.unfinished_rollout()?;
-        if self.state.flows.nodes().replays_old_rollouts() || !task.should_run() {
+        if !task.should_run() {
             return None;
         }
         let view = RolloutView::new(self.state, instance, RolloutSubject::Spec, Some(rollout));
@@ -106,9 +99,6 @@ impl<'a> Rollouts<'a> {
 
     /// For a rollout that awaits promotion: why its canaries do not show that its target works; `None` if they do.
     pub fn canary_problem(self, instance: &Instance, rollout: &Rollout) -> Option<String> {
-        if self.state.flows.nodes().replays_old_rollouts() {
-            return self.state.flows.replay().canary_problem(instance, rollout);
-        }
         request::canary_problem(&self.state.flows, instance, rollout)
     }
 
@@ -156,7 +146,7 @@ impl<'a> Rollouts<'a> {
     /// for a fault come last.
     pub fn waits(self, instance: &Instance) -> Vec<(NodeId, Wait)> {
         let state = self.state;
-        if state.flows.nodes().replays_old_rollouts() || instance.desired_state != DesiredInstanceState::Running {
+        if instance.desired_state != DesiredInstanceState::Running {
             return Vec::new();
         }
         let mut obstacles = BTreeMap::new();
@@ -178,9 +168,9 @@ impl<'a> Rollouts<'a> {
     fn blocking_workers(self, instance: &Instance) -> Vec<&'a Node> {
         let state = self.state;
         let is_unjudged = |(task, node): (&Task, &Node)| {
-            node.is_disconnected() && task.turn_since(RolloutSubject::Spec, 0).is_some_and(|turn| turn.result.is_none())
+            !node.takes_changes() && task.turn_since(RolloutSubject::Spec, 0).is_some_and(|turn| turn.result.is_none())
         };
-        if state.flows.nodes().replays_old_rollouts() || !state.flows.placed_tasks(instance).any(is_unjudged) {
+        if !state.flows.placed_tasks(instance).any(is_unjudged) {
             return Vec::new();
         }
         let view =
@@ -192,9 +182,6 @@ impl<'a> Rollouts<'a> {
 
     /// Whether every connected worker has staged the running rollout's target, and waits for the window to open.
     pub fn is_waiting_for_window(self, instance: &Instance) -> bool {
-        if self.state.flows.nodes().replays_old_rollouts() {
-            return self.state.flows.replay().legacy_waits_for_window(instance);
-        }
         let Some(rollout) = instance.running_rollout().filter(|rollout| instance.uses_window(rollout)) else {
             return false;
         };

@@ -27,8 +27,6 @@ pub(crate) enum Timer {
     InSecretsWave(u64, NodeId),
     /// Time for which a task, identified by its revision and worker, has been continuously ready.
     Ready(u64, NodeId),
-    /// Marks a task, identified by its revision and worker, that has been ready for at least `MIN_READY_TIME_MS`.
-    Stable(u64, NodeId),
     /// Time for which a task's download has made no progress. Holds the revision at which the task's specification was
     /// requested, its worker, and the byte count that has stayed the same.
     Download(u64, NodeId, u64),
@@ -36,8 +34,6 @@ pub(crate) enum Timer {
     Preparation(u64, NodeId, u64),
     /// Time for which the worker of a task with this revision has been disconnected.
     Lost(u64, NodeId),
-    /// Time for which a worker has been connected.
-    Connected(NodeId),
 }
 
 impl Timers {
@@ -52,9 +48,5 @@ impl Timers {
         let since = self.previous.get(&timer).copied().unwrap_or(self.now_ms);
         self.current.insert(timer, since);
         self.now_ms.saturating_sub(since)
-    }
-
-    pub(crate) fn was_running(&self, timer: Timer) -> bool {
-        self.previous.contains_key(&timer)
     }
 }

@@ -26,9 +26,10 @@ fn read(mut snapshot: &[u8]) -> State {
     snapshot::read(&mut snapshot).unwrap().0
 }
 
+/// Leaves out the cached outcomes, whose messages may be reworded.
 fn write(state: &State) -> Vec<u8> {
     let mut bytes = Vec::new();
-    snapshot::write(state, b"", &mut bytes).unwrap();
+    snapshot::write(&state.without_outcomes(), b"", &mut bytes).unwrap();
     bytes
 }
 

@@ -219,13 +219,13 @@ fn safe_changes() {
     check("safe_changes");
 }
 
-/// Runs the script that tests secret rollouts, and the conversion of pinned secrets at feature level 9.
+/// Runs the script that tests secret rollouts.
 #[test]
 fn secret_rollouts() {
     check("secret_rollouts");
 }
 
-/// Runs the script that tests rollouts at feature level 10, and their conversion.
+/// Runs the script that tests how rollouts are planned.
 #[test]
 fn planned_rollouts() {
     check("planned_rollouts");
@@ -240,9 +240,4 @@ fn waves() {
 #[test]
 fn min_ready() {
     check("min_ready");
-}
-
-#[test]
-fn old_workers() {
-    check("old_workers");
 }

@@ -34,7 +34,7 @@ pub const CHANGES: &str = "changes";
 pub const HEARTBEAT: &str = "heartbeat";
 /// The message class with which a worker announces its new heartbeat interval, in milliseconds.
 pub const PACE: &str = "pace";
-/// A worker without heartbeats requests leases for its exclusive tasks. Empty → [`Lease`](crate::worker::Lease).
+/// A worker below the floor that sends no heartbeats requests leases for its exclusive tasks. Empty → [`Lease`](crate::worker::Lease).
 pub const LEASE: &str = "lease";
 /// The message class with which a worker claims one scheduled run (a cron tick) of an exclusive task.
 /// [`TickClaim`](crate::schedule::TickClaim) → empty.
@@ -42,8 +42,6 @@ pub const CLAIM_TICK: &str = "claim_tick";
 /// A worker asks which image a tag stands for, or proposes one. [`ImageClaim`](crate::image::ImageClaim) →
 /// [`ImageClaimReply`](crate::image::ImageClaimReply).
 pub const CLAIM_IMAGE: &str = "claim_image";
-/// A worker queries which apps' files it may delete. App names → the removed apps whose data is no longer retained.
-pub const REMOVED_APPS: &str = "removed_apps";
 /// A worker queries app removals. App names → `Vec` of [`Removal`](crate::data::Removal).
 pub const REMOVALS: &str = "removals";
 /// The message class with which a worker asks to be drained, that is, to have its tasks stopped. The request is a
@@ -101,9 +99,6 @@ pub const NEW_SECRET: &str = "new_secret";
 pub const TICKET: &str = "ticket";
 /// The owner requests an archive download. [`ArchiveHead`](crate::worker::ArchiveHead) → whether the worker has it.
 pub const FETCH: &str = "fetch";
-/// Pushes an archive to a worker that does not support [`FETCH`]. [`ArchiveHead`](crate::worker::ArchiveHead), then the
-/// content. The receiver finishes the stream once it has stored the archive.
-pub const ARCHIVE: &str = "archive";
 /// Reads a task's output. [`LogRequest`](crate::log::LogRequest) → [`LogPage`](crate::log::LogPage).
 pub const LOGS: &str = "logs";
 /// Measures tasks. [`UsageRequest`](crate::usage::UsageRequest) → [`UsageReply`](crate::usage::UsageReply).

@@ -79,6 +79,25 @@ pub struct Deployment {
     pub fallbacks: Vec<TaskSpec>,
 }
 
+impl From<TaskSpec> for Deployment {
+    /// A deployment that waits for nothing.
+    fn from(spec: TaskSpec) -> Self {
+        Self {
+            attempt: spec.revision,
+            restart_revision: 0,
+            keeps_containers: false,
+            secrets: spec.secrets.clone(),
+            holds_adoption: false,
+            wave_wait: WaveWait::Never,
+            window: None,
+            trial: None,
+            min_ready_ms: None,
+            fallbacks: Vec::new(),
+            spec,
+        }
+    }
+}
+
 /// Whether a worker that has prepared a task's new specification must wait for its rollout wave (its turn in the
 /// rollout) before it switches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

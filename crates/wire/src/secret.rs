@@ -6,7 +6,7 @@ use std::fmt;
 
 /// Maximum size of a secret. It fits a certificate chain with its key.
 pub const MAX_SECRET_BYTES: usize = 64 * 1024;
-/// Maximum number of secrets per flow, chosen so that all values fit into one start command.
+/// Maximum number of secrets per flow, chosen so that all values fit into one deployment.
 pub const MAX_SECRETS_PER_FLOW: usize = 24;
 
 /// One version of a secret. `Debug` hides the value.

@@ -248,7 +248,7 @@ pub struct TaskSpec {
     pub task: TaskId,
     /// The log index of the assignment. A higher revision of the same task replaces the running process.
     pub revision: u64,
-    /// Increases when `paused` or `partitions` change within one revision. The worker ignores a start command with a
+    /// Increases when `paused` or `partitions` change within one revision. The worker ignores a deployment with a
     /// lower `(revision, update)`.
     pub update: u64,
     /// The instance that the task belongs to.
@@ -268,7 +268,7 @@ pub struct TaskSpec {
     pub args: BTreeMap<String, Value>,
     /// Increases, with `update`, when an operator requests a run outside the schedule; 0 while no request is pending.
     pub run_request: u64,
-    /// The version of each secret that the task receives. Only the start command carries the values.
+    /// The version of each secret that the task receives. Only the deployment carries the values.
     pub secrets: BTreeMap<String, u64>,
     /// The retention policy and other settings of the task's data directory.
     pub data: DataSpec,

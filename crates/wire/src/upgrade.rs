@@ -1,8 +1,12 @@
 //! Messages that upgrade a node's binary. [`crate::class`] and [`crate::job::handler`] list when each is sent.
 
-use crate::Digest;
 use crate::file::FileContent;
+use crate::{Code, Digest, Failure};
 use serde::{Deserialize, Serialize};
+use std::fmt::Display;
+
+/// Every release rejects a file with these words, so they are part of the protocol.
+const WRONG_BINARY: &str = "the file is not Longshore for this machine (";
 
 /// One step of a node upgrade. Steps are idempotent: the caller repeats each until it returns the expected state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,11 +39,31 @@ pub enum UpgradeState {
     RolledBack(String),
 }
 
+/// A node's rejection of a file. It is the only way in which control nodes, and workers before 0.3, report their
+/// architecture, so `node upgrade` provokes it.
+pub fn wrong_binary(arch: &str, cause: impl Display) -> Failure {
+    Failure::new(Code::Unsupported, format!("{WRONG_BINARY}{arch}): {cause}"))
+}
+
+/// Extracts the architecture from the message of [`wrong_binary`].
+pub fn wrong_binary_arch(message: &str) -> Option<&str> {
+    let (_, rest) = message.split_once(WRONG_BINARY)?;
+    rest.split_once(')').map(|(arch, _)| arch)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::file::FileProgress;
     use crate::{decode, encode};
+
+    #[test]
+    fn a_rejection_names_the_architecture() {
+        let rejection = wrong_binary("arm", "failed (1)").message;
+        assert_eq!(rejection, "the file is not Longshore for this machine (arm): failed (1)");
+        assert_eq!(wrong_binary_arch(&rejection), Some("arm"));
+        assert_eq!(wrong_binary_arch("the disk is full (1 MB free)"), None);
+    }
 
     #[test]
     fn file_progress_decodes_as_upgrade_state() {

@@ -4,7 +4,7 @@ use crate::Runtime;
 use crate::delivery::EventLosses;
 use crate::deployment::Deployment;
 use crate::kv::{KvRequest, WriteId};
-use crate::task::{DesiredNodeState, NodeState, TaskSpec, TaskStatus};
+use crate::task::{DesiredNodeState, NodeState, TaskStatus};
 use crate::topic::{TopicReply, TopicRequest};
 use crate::{ClusterUri, Digest, Epoch, Generation, Labels, NodeId, RequestId, ShortId, Slot, TaskId};
 use serde::{Deserialize, Serialize};
@@ -194,7 +194,7 @@ pub struct OwnerCommand {
     pub epoch: Epoch,
     #[serde(rename = "order")]
     pub command: WorkerCommand,
-    /// With a start or deploy command: the task's [`SecretValue`](crate::secret::SecretValue)s as a list, sealed with
+    /// With a deploy command: the task's [`SecretValue`](crate::secret::SecretValue)s as a list, sealed with
     /// the session key.
     #[serde(default, with = "serde_bytes", skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<u8>,
@@ -204,10 +204,7 @@ pub struct OwnerCommand {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WorkerCommand {
-    /// Runs a task; idempotent. With an unchanged revision, it updates the running task's paused flag and partitions.
-    Start(Box<TaskSpec>),
-    /// Prepares a specification while the task keeps running, and then switches to it; idempotent. It replaces `Start`
-    /// from [`SAFE_CHANGES`](crate::level::SAFE_CHANGES) on.
+    /// Prepares a specification while the task keeps running, and then switches to it; idempotent.
     Deploy(Box<Deployment>),
     /// Stops a task and removes it from the worker; idempotent.
     Stop {
@@ -240,7 +237,7 @@ pub struct Moved {
     pub addresses: Vec<ClusterUri>,
 }
 
-/// Identifies an archive that the owner sends to a worker, or instructs it to download.
+/// Identifies an archive that the owner instructs a worker to download.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveHead {
     /// The epoch of the sending control node, which lets the worker reject archives from a former owner.

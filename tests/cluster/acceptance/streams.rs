@@ -64,7 +64,7 @@ async fn attach_and_disconnect(group: &ControlGroup, workers: usize) {
             epoch: longshore_wire::Epoch(0),
             published: Vec::new(),
             ephemeral: false,
-            level: longshore_wire::level::FLEET,
+            level: longshore_wire::level::CURRENT,
             report: worker::Report { state: NodeState::Ready, tasks: Vec::new(), archives: Vec::new() },
         };
         session.request(class::ATTACH, encode(&attach), WAIT_TIMEOUT).await.unwrap();

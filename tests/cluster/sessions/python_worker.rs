@@ -134,9 +134,12 @@ fn the_python_worker_works_over_tcp() {
             Err(tasks.to_string())
         }
     });
-    let archives = std::fs::read_dir(single.dir.path().join("python.state.archives")).unwrap().flatten();
-    let sizes: Vec<u64> = archives.map(|entry| entry.metadata().unwrap().len()).collect();
-    assert!(sizes.len() == 1 && sizes[0] > 2_000_000, "expected one complete archive: {sizes:?}");
+    wait_for("one complete archive", || {
+        let files = std::fs::read_dir(single.dir.path().join("python.state.archives")).unwrap().flatten();
+        let complete = files.filter(|file| file.path().extension().is_none());
+        let sizes: Vec<u64> = complete.map(|file| file.metadata().unwrap().len()).collect();
+        if sizes.len() == 1 && sizes[0] > 2_000_000 { Ok(()) } else { Err(format!("{sizes:?}")) }
+    });
     single.cli().text(&["flow", "stop", "load"]);
     assert_reconnects(&mut single, "python");
 }

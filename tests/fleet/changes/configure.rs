@@ -110,7 +110,7 @@ fn invalid_settings_are_refused_before_any_trial() {
     let site =
         format!("--api http://{}:8138 --token-file {}", fleet.single.subnet.host(1), fleet.path("token").display());
     for change in ["configure w1 --set worker.shell=true", "reboot w1"] {
-        assert_mentions(&fleet.run(&format!("{site} node {change}"), 7), &["cannot configure or reboot"]);
+        assert_mentions(&fleet.run(&format!("{site} node {change}"), 7), &["cannot configure, reboot or upgrade"]);
     }
     assert_eq!(fleet.cli.json(&["queue", "list"]), serde_json::json!([]));
     for (change, reason) in [

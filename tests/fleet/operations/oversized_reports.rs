@@ -20,13 +20,13 @@ const REGISTRATIONS: u128 = 150;
 /// The limit on the growth of the control node's resident memory.
 const MAX_RSS_GROWTH_KIB: u64 = 100 * 1024;
 
-/// A fake worker's session handler, which records the task of each start command without running it.
+/// A fake worker's session handler, which records the task of each deployment without running it.
 struct StartRecorder(mpsc::Sender<TaskSpec>);
 
 impl SessionHandler for StartRecorder {
     fn request(&self, _: &Session, request: Request) {
-        if let Ok(OwnerCommand { command: WorkerCommand::Start(spec), .. }) = decode(&request.body) {
-            let _ = self.0.try_send(*spec);
+        if let Ok(OwnerCommand { command: WorkerCommand::Deploy(deployment), .. }) = decode(&request.body) {
+            let _ = self.0.try_send(deployment.spec);
         }
         request.reply(Ok(Bytes::new()));
     }
@@ -56,7 +56,7 @@ async fn attach(session: &Session, name: &str, release: String, archives: Vec<Di
         epoch: Epoch(0),
         published: Vec::new(),
         ephemeral: false,
-        level: longshore_wire::level::FLEET,
+        level: longshore_wire::level::CURRENT,
         report: Report { state: NodeState::Ready, tasks: Vec::new(), archives },
     };
     session.request(class::ATTACH, encode(&attach), WAIT_TIMEOUT).await.map(drop)

@@ -194,7 +194,7 @@ fn attack_06_a_secret_is_valid_for_one_role_only() {
         let snapshot = SnapshotStream { head: Vec::new(), size: 1, stamp: 1 };
         let streams = [
             (class::RAFT_SNAPSHOT, encode(&snapshot), "does not support"),
-            (class::BLOB_GET, encode(&longshore_wire::Digest([0; 32])), "no app has the archive"),
+            (class::BLOB_GET, encode(&longshore_wire::Digest([0; 32])), "does not support"),
             (class::TUNNEL, encode(&node), "is not connected to this control node"),
         ];
         for (class, body, reason) in streams {
@@ -302,7 +302,7 @@ fn attack_08_a_worker_cannot_command_others() {
             epoch: longshore_wire::Epoch(0),
             published: Vec::new(),
             ephemeral: false,
-            level: longshore_wire::level::FLEET,
+            level: longshore_wire::level::CURRENT,
             report,
         };
         let reply = session.request(class::ATTACH, encode(&attach), RESPONSE_TIMEOUT).await.unwrap();

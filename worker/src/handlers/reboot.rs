@@ -3,8 +3,6 @@
 //! The cluster stores the baseline and sends it with every request. The kernel's boot id in it says whether the reboot
 //! is still to come, so no file is needed, and a repeated request cannot reboot the machine again.
 
-mod legacy;
-
 use super::info::is_reboot_required;
 use crate::options::RestartCheck;
 use crate::tasks::{Supervisor, inherited_env};
@@ -46,7 +44,6 @@ pub(crate) struct RebootHandler {
 pub(super) struct State {
     /// The last request for which the command has run, with the reply to its repetitions.
     requested: Option<(RequestId, Progress)>,
-    comparison: legacy::Comparison,
 }
 
 impl RebootHandler {
@@ -61,8 +58,11 @@ impl RebootHandler {
         if self.is_starting_tasks() || is_shutdown_inhibited().await {
             return RebootCheck::Closed(BUSY_WAIT_MS);
         }
-        let healthy = legacy::healthy_tasks(&self.tasks);
-        RebootCheck::Open(Baseline { kernel_boot: boot_id().unwrap_or_default(), kernel: kernel(), healthy })
+        RebootCheck::Open(Baseline {
+            kernel_boot: boot_id().unwrap_or_default(),
+            kernel: kernel(),
+            healthy: Vec::new(),
+        })
     }
 
     pub(crate) async fn reboot(&self, request: &Reboot) -> Progress {
@@ -71,10 +71,7 @@ impl RebootHandler {
             Err(error) => return refusal(Code::Unsupported, format!("cannot read the kernel's boot id: {error}")),
             Ok(boot) if boot != request.baseline.kernel_boot => {
                 let kernels = format!("kernel {:.64} before, {} now", request.baseline.kernel, kernel());
-                return match state.comparison.fault(&self.tasks, &request.baseline.healthy) {
-                    None => Progress::Done(format!("rebooted; {kernels}")),
-                    Some(fault) => Progress::Running(failed(format!("the machine is back ({kernels}), but {fault}"))),
-                };
+                return Progress::Done(format!("rebooted; {kernels}"));
             }
             Ok(_) => {}
         }

@@ -20,12 +20,9 @@ use longshore_wire::worker::{ArchiveHead, Moved, OwnerCommand};
 use longshore_wire::{ClusterUri, Code, Failure, class, decode, encode};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-/// How long to wait for the sender of an archive to finish its stream.
-const STREAM_FINISH_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this long, a fetch request responds that the download is still in progress.
 const FETCH_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -179,13 +176,8 @@ impl SessionHandler for ControlSessionHandler {
 
     fn open(&self, session: &Session, head: Head<'_>, body: Bytes, stream: Stream) {
         let dispatcher = Arc::clone(&self.dispatcher);
-        let tracker = &self.dispatcher.background.tracker;
         let decode_failure = |error: longshore_wire::DecodeError| Failure::new(Code::Unsupported, error.to_string());
         match head.class {
-            class::ARCHIVE => match decode(&body) {
-                Ok(archive) => drop(tracker.spawn(async move { dispatcher.receive_archive(archive, stream).await })),
-                Err(error) => stream.reset(decode_failure(error)),
-            },
             class::SERVICE => match decode(&body) {
                 Ok(request) => dispatcher.providers.spawn_stream(request, session, stream, &dispatcher.background),
                 Err(error) => stream.reset(decode_failure(error)),
@@ -198,7 +190,7 @@ impl SessionHandler for ControlSessionHandler {
     }
 }
 
-/// Decrypts the secrets of a start or deploy command with the session's key.
+/// Decrypts the secrets of a deploy command with the session's key.
 fn unseal_secrets(session: &Session, sealed: &[u8]) -> Result<Vec<SecretValue>, Failure> {
     if sealed.is_empty() {
         return Ok(Vec::new());
@@ -215,26 +207,6 @@ impl Dispatcher {
         match timeout(FETCH_POLL_TIMEOUT, self.archives.fetch(digest, Some(size))).await {
             Ok(result) => result.map(|()| true),
             Err(_) => Ok(false),
-        }
-    }
-
-    /// Receives an archive pushed by an owner of 0.1.0. Finishes the stream on success, or resets it with the error.
-    async fn receive_archive(&self, ArchiveHead { epoch, digest, size }: ArchiveHead, mut stream: Stream) {
-        let receive = async {
-            self.fence.admit(epoch).await?;
-            self.archives.receive(digest, size, &mut stream).await
-        };
-        if let Err(failure) = receive.await {
-            tracing::warn!(%digest, %failure, "rejected an archive");
-            return stream.reset(failure);
-        }
-        let finish = async {
-            // If the archive was already cached, the sender is still transmitting it, so drain the stream.
-            tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
-            stream.shutdown().await
-        };
-        if !matches!(timeout(STREAM_FINISH_TIMEOUT, finish).await, Ok(Ok(()))) {
-            tracing::debug!(%digest, "the sender of an archive did not close the stream cleanly");
         }
     }
 }

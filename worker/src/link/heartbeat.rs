@@ -5,9 +5,6 @@ use super::report::Reporter;
 use crate::tasks::{RequiredLeases, Supervisor, boot_ms};
 use longshore_transport::Session;
 use longshore_wire::heartbeat::{HEARTBEAT_INTERVAL, Heartbeat, HeartbeatReply, Leases, METERED_HEARTBEAT_INTERVAL};
-use longshore_wire::lease::LeaseLength;
-use longshore_wire::level::HEARTBEATS;
-use longshore_wire::worker::Lease;
 use longshore_wire::{ClusterUri, Code, Failure, class, decode, encode};
 use serde::de::DeserializeOwned;
 use std::time::Duration;
@@ -24,8 +21,6 @@ pub(super) struct HeartbeatSender {
     session: Session,
     /// The outer session, if `session` runs in a tunnel. Heartbeats replace its pings too.
     tunnel: Option<Session>,
-    /// Whether the owner's release supports heartbeat requests. Older ones support only `lease` requests and pings.
-    owner_supports_heartbeats: bool,
     /// Whether the network link is metered, in which case heartbeats are less frequent.
     is_metered: bool,
     tasks: Supervisor,
@@ -42,7 +37,6 @@ impl HeartbeatSender {
         Self {
             session: session.clone(),
             tunnel: tunnel.as_ref().map(|tunnel| tunnel.outer_session.clone()),
-            owner_supports_heartbeats: attached.accepted.level >= HEARTBEATS,
             is_metered: tasks.is_metered(),
             tasks,
             reporter,
@@ -58,7 +52,7 @@ impl HeartbeatSender {
         loop {
             let required = required_leases.borrow_and_update().clone();
             let interval = self.interval(&required);
-            if self.owner_supports_heartbeats && announced_interval.replace(interval) != Some(interval) {
+            if announced_interval.replace(interval) != Some(interval) {
                 self.announce_interval(interval).await;
             }
             let started_at = Instant::now();
@@ -105,33 +99,27 @@ impl HeartbeatSender {
         // A lease is measured from before the request was sent, no matter how late the response is read.
         let requested_at_ms = boot_ms();
         let needs_leases = !required.tasks.is_empty();
-        if self.owner_supports_heartbeats {
-            let heartbeat = Heartbeat {
-                leases: needs_leases.then_some(self.leases.number),
-                time: self.tasks.cluster_clock().differs(),
-            };
-            let reply: HeartbeatReply = self.request(class::HEARTBEAT, encode(&heartbeat), timeout).await?;
-            self.reporter.record_response(reply.index, reply.same_name);
-            if let Some(time_ms) = reply.time_ms {
-                self.tasks.cluster_clock().set(time_ms);
+        let heartbeat = Heartbeat {
+            leases: needs_leases.then_some(self.leases.number),
+            time: self.tasks.cluster_clock().differs(),
+        };
+        let reply: HeartbeatReply = self.request(class::HEARTBEAT, encode(&heartbeat), timeout).await?;
+        self.reporter.record_response(reply.index, reply.same_name);
+        if let Some(time_ms) = reply.time_ms {
+            self.tasks.cluster_clock().set(time_ms);
+        }
+        if reply.report {
+            self.reporter.request_report();
+        }
+        if !reply.successor.is_empty() {
+            let previous = self.successor.send_replace(reply.successor);
+            // Log only the first successor, because it may change whenever a worker joins the cluster.
+            if previous.is_empty() {
+                tracing::info!(address = %self.successor.borrow()[0], "the owner has named its successor, the control node that takes over this worker on failure");
             }
-            if reply.report {
-                self.reporter.request_report();
-            }
-            if !reply.successor.is_empty() {
-                let previous = self.successor.send_replace(reply.successor);
-                // Log only the first successor, because it may change whenever a worker joins the cluster.
-                if previous.is_empty() {
-                    tracing::info!(address = %self.successor.borrow()[0], "the owner has named its successor, the control node that takes over this worker on failure");
-                }
-            }
-            if let Some(leases) = reply.leases {
-                self.leases = leases;
-            }
-        } else if needs_leases {
-            let Lease { tasks, .. } = self.request(class::LEASE, Vec::new(), timeout).await?;
-            self.leases.tasks =
-                tasks.into_iter().map(|(task, revision)| (task, revision, LeaseLength::DEFAULT)).collect();
+        }
+        if let Some(leases) = reply.leases {
+            self.leases = leases;
         }
         if needs_leases {
             self.tasks.grant_leases(requested_at_ms, self.leases.tasks.clone()).await;

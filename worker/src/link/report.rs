@@ -1,12 +1,10 @@
-//! Sends reports to the owner: a full report first, then only changes. An owner without heartbeat support gets a full
-//! report every 10 s.
+//! Sends reports to the owner: a full report first, then only changes.
 
 use crate::log_index::LogIndex;
 use crate::status::Status;
 use crate::tasks::archives::Archives;
 use longshore_transport::Session;
 use longshore_wire::heartbeat::ReportChanges;
-use longshore_wire::level::HEARTBEATS;
 use longshore_wire::task::TaskStatus;
 use longshore_wire::worker::{Report, ReportReply};
 use longshore_wire::{Code, DecodeError, Digest, Failure, ShortId, class, decode, encode};
@@ -18,8 +16,6 @@ use tokio::time::sleep;
 
 /// Changes within this window are sent as one report, because a starting task passes through several states.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
-/// Maximum time between reports to an owner without heartbeat support.
-const LEGACY_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before a failed report is sent again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -108,12 +104,11 @@ impl Reporter {
         Ok(number.map(|number| (number, report)))
     }
 
-    /// Sends reports over a session until it closes. `level` is the owner's feature level.
-    pub(super) async fn run(mut self, session: Session, level: u32) {
+    /// Sends reports over a session until it closes.
+    pub(super) async fn run(mut self, session: Session) {
         // The report inside the attach may predate the latest change.
         self.status.mark_changed();
-        let interval = (level < HEARTBEATS).then_some(LEGACY_REPORT_INTERVAL);
-        let mut delay = interval;
+        let mut delay: Option<Duration> = None;
         let mut base = None;
         let mut report_requested = self.report_requested.subscribe();
         loop {
@@ -136,7 +131,7 @@ impl Reporter {
             delay = match self.send_since(&session, base.take()).await {
                 Ok(next) => {
                     base = next;
-                    notice_remaining.or(interval)
+                    notice_remaining
                 }
                 // The owner does not have the base report, so send a full report immediately.
                 Err(Failure { code: Code::Conflict, .. }) => Some(Duration::ZERO),

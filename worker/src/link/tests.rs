@@ -7,7 +7,7 @@ use crate::services::site::open_stream;
 use crate::socket::SocketDir;
 use crate::testing::{disconnected_uplink, eventually, pack_script, spec};
 use fake::{FakeControlNode, KvAction, wait_until_attached, worker_options};
-use longshore_transport::{Backoff, Carrier, CloseInfo, Head, Secret, stream_failure};
+use longshore_transport::{Backoff, Carrier, CloseInfo, Head, Secret};
 use longshore_wire::credential::{NewSecret, Verifier};
 use longshore_wire::heartbeat::Leases;
 use longshore_wire::job::{JobRequest, PartRequest, ResponsePart};
@@ -28,16 +28,11 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// An address at which nothing listens.
 const UNREACHABLE_URI: &str = "longshore://127.0.0.1:1;transport=tcp";
 
-/// Pushes an archive as the owner.
+/// Has the worker download an archive from its owner.
 async fn push_archive(control: &FakeControlNode, epoch: u64, digest: Digest, bytes: &[u8]) -> Result<(), Failure> {
+    *control.archive.lock().unwrap() = bytes.to_vec();
     let head = ArchiveHead { epoch: Epoch(epoch), digest, size: bytes.len() as u64 };
-    let mut stream = control.session().open(class::ARCHIVE, encode(&head)).await.unwrap();
-    let transfer = async {
-        stream.write_all(bytes).await?;
-        stream.shutdown().await?;
-        stream.read_to_end(&mut Vec::new()).await
-    };
-    transfer.await.map(drop).map_err(|error| stream_failure(&error).unwrap().clone())
+    control.session().request(class::FETCH, encode(&head), TEST_TIMEOUT).await.map(drop)
 }
 
 /// Starts a script as task `t-1`, using epoch 1.
@@ -45,7 +40,7 @@ async fn run_script(control: &FakeControlNode, script: &str) -> TaskSpec {
     let (digest, bytes) = pack_script(script);
     push_archive(control, 1, digest, &bytes).await.unwrap();
     let spec = TaskSpec { digest, ..spec("t-1", &["./run.sh"]) };
-    control.send_command(1, WorkerCommand::Start(Box::new(spec.clone()))).await.unwrap();
+    control.send_command(1, WorkerCommand::Deploy(Box::new(spec.clone().into()))).await.unwrap();
     spec
 }
 
@@ -89,9 +84,6 @@ async fn one_session_carries_archives_commands_logs_and_requests() {
     let worker = Worker::start(worker_options(dir.path(), &[&control])).await.unwrap();
     assert_eq!(wait_until_attached(&worker, &control).await, Carrier::Tcp);
 
-    let (missing_digest, _) = pack_script("false");
-    let command = WorkerCommand::Start(Box::new(TaskSpec { digest: missing_digest, ..spec("t-9", &["./run.sh"]) }));
-    assert_eq!(control.send_command(1, command).await.unwrap_err().code, Code::NotFound);
     let spec = run_script(&control, "for n in 1 2 3; do echo line $n; done; exec sleep 100").await;
     wait_for_task_state(&control, TaskState::Running).await;
     assert_eq!(control.reports.lock().unwrap().last().unwrap().archives, [spec.digest]);
@@ -203,7 +195,7 @@ async fn short_lease_shortens_the_reconnect_backoff() {
     let spec = TaskSpec { digest, exclusive: true, ..spec("t-1", &["./run.sh"]) };
     let tasks = vec![(spec.task.clone(), spec.revision, LeaseLength::MIN)];
     control.leases.set(Leases { number: 1, tasks }).unwrap();
-    control.send_command(1, WorkerCommand::Start(Box::new(spec))).await.unwrap();
+    control.send_command(1, WorkerCommand::Deploy(Box::new(spec.into()))).await.unwrap();
     wait_for_task_state(&control, TaskState::Running).await;
 
     *control.attach_replies.lock().unwrap() = [AttachReply::Wait { retry_after_ms: 0, reason: "soon".into() }].into();
@@ -249,7 +241,7 @@ async fn job_output_can_be_fetched_again_over_a_later_session() {
     assert_eq!(part_bytes(start_job(1, "echo").await.unwrap()), [0, 255]);
     assert!(matches!(
         start_job(2, "nothing").await.unwrap(),
-        ResponsePart::Failed(Failure { code: Code::NotFound, .. })
+        ResponsePart::Failed(Failure { code: Code::Unsupported, .. })
     ));
     // Output produced during one session is still available in the next.
     control.session().abort();
@@ -299,8 +291,7 @@ async fn worker_leaves_its_tunnel_once_the_owner_answers_and_no_stream_is_open()
     assert_eq!(wait_until_attached(&worker, &owner).await, Carrier::Tunnel);
     let session = || worker.session().borrow().clone().unwrap();
 
-    let head = ArchiveHead { epoch: Epoch(5), digest: Digest([9; 32]), size: 100 };
-    let transfer = owner.session().open(class::ARCHIVE, encode(&head)).await.unwrap();
+    let transfer = session().open(class::MEMBERS, "").await.unwrap();
     eventually("the stream", || (session().stream_count() > 0).then_some(())).await;
     owner.is_busy.store(false, Ordering::Relaxed);
     // Long enough for at least ten attempts.

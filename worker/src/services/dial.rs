@@ -86,9 +86,6 @@ impl Services {
         match timeout(RELAY_TIMEOUT, open_stream(&session, request)).await {
             Ok(Ok(stream)) => Ok((stream, session)),
             Ok(Err(failure)) if session.is_closed() => Err(not_connected(failure.message)),
-            Ok(Err(failure)) if failure.code == Code::Unsupported => {
-                Err(not_connected("this worker's control node is too old for services; upgrade it".to_owned()))
-            }
             Ok(Err(failure)) => Err(failure),
             Err(_) => {
                 Err(not_connected(format!("the control node did not answer within {} s", RELAY_TIMEOUT.as_secs())))

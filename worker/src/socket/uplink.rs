@@ -10,7 +10,7 @@ use crate::log_index::LogIndex;
 use bytes::Bytes;
 use longshore_http::kv::{CachedRead, Store};
 use longshore_transport::{Backoff, Session};
-use longshore_wire::data::{Removal, RemovalAction};
+use longshore_wire::data::Removal;
 use longshore_wire::image::{ImageClaim, ImageClaimReply};
 use longshore_wire::kv::{Consistency, KvReply, KvRequest, KvResponse, WriteId};
 use longshore_wire::rights::{KeyScope, SiteKeys};
@@ -218,18 +218,11 @@ impl Uplink {
         if apps.is_empty() {
             return Vec::new();
         }
-        match self.request_once(class::REMOVALS, encode(apps)).await {
-            Ok(response) => decode(&response).unwrap_or_default(),
-            // An owner of release 0.1.0 reports only the names of removed apps.
-            Err(failure) if matches!(failure.code, Code::NotFound | Code::Unsupported | Code::Forbidden) => {
-                let response = self.request_once(class::REMOVED_APPS, encode(apps)).await.unwrap_or_default();
-                let removed = decode::<Vec<String>>(&response).unwrap_or_default().into_iter();
-                removed
-                    .map(|app| Removal { app, revision: 0, action: RemovalAction::SetAside, redeployed: false })
-                    .collect()
-            }
-            Err(_) => Vec::new(),
-        }
+        self.request_once(class::REMOVALS, encode(apps))
+            .await
+            .ok()
+            .and_then(|response| decode(&response).ok())
+            .unwrap_or_default()
     }
 
     /// Sends a request to the owner once, after waiting for a session, and decodes the response.

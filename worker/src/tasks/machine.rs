@@ -145,8 +145,6 @@ pub(super) struct TaskMachine {
     since: Option<(TaskState, u64)>,
     /// For a task whose `task.json` was lost: the revision that may adopt the running process.
     adoptable_revision: Option<u64>,
-    /// Whether the owner sends start commands. Only [`replay`] looks at this.
-    has_legacy_owner: bool,
 }
 
 impl TaskMachine {
@@ -158,7 +156,7 @@ impl TaskMachine {
             _ if project.must_take_down(specs, process) => State::TakingDown,
             // The worker has lost its specification. Its project keeps running until the owner resends or stops it.
             _ if specs.is_orphan() && project.has_containers() => State::Waiting(Waiting::Resend),
-            _ if process.stop_requested || specs.is_orphan() || self.must_be_forgotten() => State::Gone,
+            _ if process.stop_requested || specs.is_orphan() => State::Gone,
             (None, Some(result)) => State::Ended(result),
             (None, None) => self.waiting(now).map_or(State::Due, State::Waiting),
         }
@@ -317,13 +315,19 @@ impl TaskMachine {
             unix_ms: 0,
             since: None,
             adoptable_revision: None,
-            has_legacy_owner: false,
         }
+    }
+
+    /// Creates a task that this worker has had before.
+    pub(super) fn known(spec: TaskSpec) -> Self {
+        let mut machine = Self::new(spec.into());
+        machine.specs.is_new = false;
+        machine
     }
 
     /// Creates a task in the stopped state, for a revision that has already received a stop command.
     pub(super) fn stopped(spec: TaskSpec) -> Self {
-        let mut machine = Self::from_start(spec);
+        let mut machine = Self::known(spec);
         let message = "the task was stopped by an earlier stop command; start it with `longshore task restart`";
         machine.process.history.finish(TaskState::Stopped, Some(message.to_owned()));
         machine

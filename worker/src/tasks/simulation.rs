@@ -47,7 +47,7 @@ mod world;
 use cluster::Cluster;
 use coverage::{Coverage, Totals};
 use longshore_state::State;
-use longshore_wire::level::{CURRENT, SAFE_CHANGES, SITE_TOKENS};
+use longshore_wire::level::{CURRENT, FLOOR};
 use operator::Operator;
 use random::Random;
 use site::Site;
@@ -76,7 +76,7 @@ const START_UNIX_MS: u64 = 1_800_000_000_000;
 fn invariants_hold_and_sites_converge() {
     let seeds = seeds();
     let is_traced = seeds.end - seeds.start == 1;
-    let states = [CURRENT, SAFE_CHANGES].map(|level| Cluster::bootstrap(level).state);
+    let states = [CURRENT, FLOOR].map(|level| Cluster::bootstrap(level).state);
     let remaining = Mutex::new(seeds.clone());
     let failed = Mutex::new(BTreeSet::new());
     let totals = Mutex::new(Totals::default());
@@ -107,7 +107,7 @@ fn invariants_hold_and_sites_converge() {
 /// These seeds reach situations that fewer than one seed in 10,000 does.
 #[test]
 fn rare_seeds_pass() {
-    let states = [CURRENT, SAFE_CHANGES].map(|level| Cluster::bootstrap(level).state);
+    let states = [CURRENT, FLOOR].map(|level| Cluster::bootstrap(level).state);
     for (seed, situation) in [
         (1187, "a task is drained while its last good value is about to be pruned"),
         (3099, "a task is drained after a complete rollout has left it its values"),
@@ -129,7 +129,6 @@ fn rare_seeds_pass() {
         (58_611, "a task that has failed with new values is sent further ones"),
         (64_120, "a frozen task runs the snapshot's version with other arguments"),
         (68_513, "a secret is revoked that only a lost, last good version declares"),
-        (72_086, "a neighbour of 0.4.2 stays paused during a download"),
         (83_208, "the retry of a halted catch-up is replaced by a rollout that fails"),
         (94_072, "a worker returns with a project whose service keeps crashing"),
         (99_377, "the snapshot's wave has yet to take a former site's value away"),
@@ -146,11 +145,11 @@ fn seeds() -> Range<u64> {
     range.filter(|range| !range.is_empty()).unwrap_or_else(|| panic!("{SEEDS_VAR} must be a range such as 0..1000"))
 }
 
-/// Runs one seed. Some clusters start as 0.5.0, and some have workers of 0.4.2 and 0.5.0. Panics if a check fails.
-fn simulate(seed: u64, [current, legacy]: &[State; 2], is_traced: bool) -> Coverage {
+/// Runs one seed. Some clusters start at the floor, and some have workers of that level. Panics if a check fails.
+fn simulate(seed: u64, [current, floor]: &[State; 2], is_traced: bool) -> Coverage {
     let mut random = Random::new(seed);
-    let state = if random.one_in(6) { legacy } else { current };
-    let levels: &[u32] = if random.one_in(4) { &[SITE_TOKENS, SAFE_CHANGES, CURRENT] } else { &[CURRENT] };
+    let state = if random.one_in(6) { floor } else { current };
+    let levels: &[u32] = if random.one_in(4) { &[FLOOR, FLOOR, CURRENT] } else { &[CURRENT] };
     let mut world = new_world(state, levels, random, is_traced);
     let mut operator = Operator::new(&mut world);
     scenario::run(&mut operator);
@@ -173,7 +172,7 @@ fn new_world(state: &State, levels: &[u32], mut random: Random, is_traced: bool)
     let sites = (0..count).map(|site| Site::new(site, random.pick(levels), &mut random)).collect();
     let mut world = World::new(state.clone(), sites, random);
     world.is_traced = is_traced;
-    world.memory.had_legacy_rules = state.level() < CURRENT;
+    world.memory.began_at_floor = state.level() < CURRENT;
     for site in 0..count {
         world.trace(format_args!("site {site} has level {}", world.sites[site].host.level));
         world.join(site, None);

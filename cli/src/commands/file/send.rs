@@ -116,9 +116,6 @@ async fn send_to_workers(
             }
             progress.clear();
             summary.add(&line.result);
-            if let Some(warning) = &line.warning {
-                output::message(&format!("warning: {}: {}", node_label(&line.result), output::sanitize(warning)));
-            }
             match (remote.format, &line.path) {
                 (Format::Json, _) => output::json_line(&line),
                 (_, Some(path)) => output::raw(prefix_lines(&node_label(&line.result), path).as_bytes()),

@@ -86,9 +86,6 @@ fn notes(instance: &Instance) -> Vec<String> {
     if !instance.outdated_secrets.is_empty() {
         notes.push(format_count(instance.outdated_secrets.len(), "outdated secret"));
     }
-    if let Some(unprotected) = &instance.unprotected {
-        notes.push(format_count(unprotected.count, "unprotected worker"));
-    }
     notes.extend(delivery::notes(instance));
     notes
 }
@@ -126,7 +123,6 @@ pub(super) fn show(remote: &Remote, instance: &Instance) -> anyhow::Result<()> {
     rows.extend(warnings::describe_outdated_secrets(instance).into_iter().map(|text| ("outdated", text)));
     rows.extend(describe_pending_groups(instance).into_iter().map(|reason| ("pending", reason)));
     rows.extend(warnings::warnings(instance));
-    rows.extend(warnings::describe_unprotected(instance).map(|text| ("warning", text)));
     for (name, value) in rows {
         output::line(&format!("{name:<9}  {value}"))?;
     }

@@ -11,6 +11,7 @@
 //! already run the binary.
 
 mod binaries;
+mod queued;
 mod selection;
 
 use crate::args::node::Upgrade;
@@ -53,6 +54,8 @@ struct Target {
     id: String,
     name: String,
     is_control: bool,
+    /// Whether its machine runs a control node and a worker.
+    has_both_roles: bool,
     /// The CPU architecture, from the node's report or from its response to the probe.
     arch: Option<String>,
     /// The index of the node's binary in [`Rollout::uploads`], once one has been selected.
@@ -79,6 +82,9 @@ pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<(
     floor::checked_level(&remote.api).await?;
     let mut targets = resolve_targets(remote, &names, args.selector.as_deref()).await?;
     let binaries = Binary::open_all(&files)?;
+    if args.queue {
+        return queued::add(remote, args, binaries, targets.into_values().collect()).await;
+    }
     let mut rollout = Rollout {
         remote,
         uploads: Vec::new(),
@@ -143,6 +149,7 @@ async fn resolve_targets(
         id: node.id.clone(),
         name: output::sanitize(&node.name),
         is_control: node.is_control(),
+        has_both_roles: node.other_role.is_some(),
         arch: binaries::reported_arch(node),
         upload_index: 0,
     };

@@ -14,7 +14,7 @@ use longshore_http::{Input, Problem};
 use longshore_state::NewEvent;
 use longshore_wire::adoption::{self, Edit, Import, ProjectsReply, ProjectsRequest};
 use longshore_wire::task::RestartService;
-use longshore_wire::{Code, Failure, RequestId, class, decode, encode, level};
+use longshore_wire::{Code, Failure, RequestId, class, decode, encode};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -35,9 +35,6 @@ async fn restart_service(api: Api, input: Input<2>) -> Result<ServiceRestart, Pr
     let [task, service] = input.path;
     let task = state.nodes().resolve_task(&task)?;
     let worker = state.flows().find_task(&task)?.node;
-    if state.nodes().node(worker).is_some_and(|node| node.supported_level() < level::RESTART_SERVICE) {
-        return Err(Failure::new(Code::Unsupported, "the task's worker needs release 0.7.0 or later").into());
-    }
     let request = WorkerRequest {
         worker,
         id: RequestId::default(),
@@ -58,8 +55,6 @@ async fn differences(api: Api, input: Input<1>) -> Result<Differences, Problem> 
     let [task] = input.path;
     let task = state.nodes().resolve_task(&task)?;
     let worker = state.flows().find_task(&task)?.node;
-    let node = state.nodes().node(worker).filter(|node| node.supported_level() >= level::SITE_DIRS);
-    let node = node.ok_or_else(|| Failure::new(Code::Unsupported, "the worker needs release 0.9.0 or later"))?;
     let request = WorkerRequest {
         worker,
         id: RequestId::default(),
@@ -72,7 +67,7 @@ async fn differences(api: Api, input: Input<1>) -> Result<Differences, Problem> 
     let Import { project, has_adopted, edits, files, left } = decode(&api.worker_requests.send(&request).await?)
         .map_err(|_| Failure::new(Code::Corrupt, "cannot decode the worker's response"))?;
     if !edits.is_empty() || !files.is_empty() {
-        let text = format!("read the settings of the hand-run project on {}", node.name);
+        let text = format!("read the settings of the hand-run project on {}", state.nodes().node_name(worker));
         api.group.record(&caller, NewEvent::action("task.imported", text));
     }
     let describe_file = |file: adoption::MountedFile| MountedFile {
@@ -90,7 +85,7 @@ async fn differences(api: Api, input: Input<1>) -> Result<Differences, Problem> 
         edits: edits.into_iter().map(|Edit { path, value, replaces }| ComposeEdit { path, value, replaces }).collect(),
         files: files.into_iter().map(describe_file).collect(),
         left: left.into_iter().collect(),
-        has_own_credential: state.has_own_credential(node),
+        has_own_credential: state.nodes().node(worker).is_some_and(|node| state.has_own_credential(node)),
     })
 }
 

@@ -98,7 +98,6 @@ async fn start(api: Api, input: Input<2, (), StartFlow>) -> Result<Reply<Json<In
         let before = state;
         let state = before.dry_run_start(&spec, now_ms())?;
         let planned = state.flows().instances().find(&instance)?;
-        plan.warnings.extend(state.flows().min_ready_warning(None, planned, &[]));
         plan.warnings.extend(defaults::describe_start(&before, &state, &spec));
         let described = Instance { dry_run: true, ..views::instances::instance(&api, &state, planned) };
         return Ok(Reply::json(&with_plan(described, plan)).status(StatusCode::OK));

@@ -17,7 +17,7 @@ longshore_http::mirror_enums! {
         NotConnected
     }
     pub(crate) fn skip_reason(state::SkipReason) -> instances::SkipReason {
-        NoRuntime, Drained, Standby, NotConnected, InsufficientResources, MissingLabel
+        NoRuntime, Drained, Standby, NotConnected, Outdated, InsufficientResources, MissingLabel
     }
     pub(crate) fn gate_reason(state::gate::WaitReason) -> instances::GateReason {
         Change, Reboot, ScheduledRun, NotReady, NotConnected, CannotRestart

@@ -1,7 +1,6 @@
 //! Warns of commands that leave records behind in the outboxes of workers.
 
 use longshore_state::{Node, State, list_names};
-use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::outbox::OutboxBacklog;
 use std::collections::BTreeSet;
 
@@ -21,7 +20,7 @@ pub(crate) fn node_warning(state: &State, node: &Node) -> Option<String> {
 
 /// Whether a worker's tasks may have stored records since its last report.
 pub(crate) fn may_hold_unreported_records(state: &State, node: &Node) -> bool {
-    may_hold_unreported(node) && state.outbox_grants(node.id).next().is_some()
+    node.is_disconnected() && state.outbox_grants(node.id).next().is_some()
 }
 
 /// The warning for removing an app of which workers may hold undelivered records.
@@ -29,9 +28,8 @@ pub(crate) fn app_warning(state: &State, app: &str) -> Option<String> {
     let (mut nodes, backlogs): (BTreeSet<_>, Vec<_>) =
         state.outboxes().iter().filter(|(_, backlog)| backlog.app == app).unzip();
     let has_run_app = |node: &Node| state.outbox_grants(node.id).any(|(granted, _)| granted == app);
-    nodes.extend(
-        state.nodes().workers().filter(|node| may_hold_unreported(node) && has_run_app(node)).map(|node| node.id),
-    );
+    nodes
+        .extend(state.nodes().workers().filter(|node| node.is_disconnected() && has_run_app(node)).map(|node| node.id));
     if nodes.is_empty() {
         return None;
     }
@@ -43,10 +41,6 @@ pub(crate) fn app_warning(state: &State, app: &str) -> Option<String> {
     Some(format!(
         "the outbox of '{app}' on {names} {holds} undelivered records; they are kept, and are delivered when their topic accepts them, unless you run `longshore data remove {app}/outbox --all`"
     ))
-}
-
-fn may_hold_unreported(node: &Node) -> bool {
-    node.is_disconnected() && node.level >= SAFE_CHANGES
 }
 
 fn count_records<'a>(backlogs: impl IntoIterator<Item = &'a OutboxBacklog>) -> u64 {

@@ -137,7 +137,7 @@ impl Viewer {
 
     /// Says what an unfinished target is waiting for, or summarizes its success.
     fn note(&self, entry: &Entry, worker: NodeId, target: &Target, wait: Option<Wait>) -> Option<String> {
-        let due = self.state.queue().due(worker);
+        let due = self.state.queue().due(self.state.nodes(), worker);
         let nodes = self.state.nodes();
         match &target.phase {
             Phase::Ended { end: End::Succeeded(summary), .. } => Some(summary.clone()),
@@ -146,7 +146,14 @@ impl Viewer {
             }
             Phase::Ended { .. } => None,
             _ if nodes.node(worker)?.is_disconnected() => Some("the worker is not connected".to_owned()),
-            Phase::Started(_) => entry.must_stop_jobs().then(|| "being stopped".to_owned()),
+            Phase::Started(attempt) if entry.must_stop_job(attempt) => Some("being stopped".to_owned()),
+            Phase::Started(attempt) if entry.is_upgrade() => {
+                Some(if attempt.needs_release { "downloads the binary" } else { "tries the binary" }.to_owned())
+            }
+            Phase::Waiting if nodes.node(worker)?.is_below_floor() && !entry.is_upgrade() => {
+                Some("the worker must be upgraded first; see `longshore node upgrade --queue`".to_owned())
+            }
+            Phase::Started(_) => None,
             Phase::Waiting if due.iter().all(|due| due.seq != entry.seq) => {
                 Some(format!("behind {}", due.last()?.request.id))
             }
@@ -177,6 +184,7 @@ pub(crate) fn request(
         Action::File { write, .. } => (QueueKind::File, Some(write.path.clone())),
         Action::Configure { .. } => (QueueKind::Configure, None),
         Action::Reboot { .. } => (QueueKind::Reboot, None),
+        Action::Upgrade => (QueueKind::Upgrade, None),
     };
     let command = max_command_bytes.and_then(|max| Some(abbreviate(&command_line(&request.action)?, max)));
     let [waiting, started, done, failed, not_done, unknown] = TargetState::ALL.map(|state| counts[state]);
@@ -200,13 +208,14 @@ pub(crate) fn request(
     }
 }
 
-/// The command that a worker runs, or that which has queued its settings or its reboot.
+/// The command that a worker runs, or that which has queued its settings, its reboot or its upgrade.
 fn command_line(action: &Action) -> Option<Vec<String>> {
     let mut words: Vec<String> = action.name().split(' ').map(str::to_owned).collect();
     let mut add = |flag: &str, value: String| words.extend([flag.to_owned(), value]);
     match action {
         Action::Exec { command, .. } => return Some(command.clone()),
         Action::File { .. } => return None,
+        Action::Upgrade => {}
         Action::Configure { set, unset } => {
             for (key, value) in set {
                 add("--set", format!("{key}={}", Overlay::abbreviate(key, value)));

@@ -1,4 +1,5 @@
-//! Follows a change of settings or a reboot. Its request is idempotent, so every owner repeats it until it has ended.
+//! Follows a change of settings, a reboot or the trial of a binary. Its request is idempotent, so every owner repeats it
+//! until it has ended.
 
 use super::{ACK_TIMEOUT, JobRunner, RETRY_DELAY, Verdict, is_worth_retrying};
 use crate::clock::now_ms;
@@ -6,7 +7,6 @@ use crate::workers::AttachedSession;
 use longshore_problems::maintenance::{self, Recovery};
 use longshore_state::gate::{RebootGate, Wait};
 use longshore_state::queue::{Action, Clearance, End, Machine, QueueCommand};
-use longshore_wire::level::MAINTENANCE;
 use longshore_wire::maintenance::{Configure, MAX_REBOOT_CHECK_BYTES, Progress, Reboot, RebootCheck, RebootOptions};
 use longshore_wire::{Code, Failure, NodeId, Outcome, class, decode, encode};
 use std::collections::BTreeMap;
@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a worker may take to return after a trial of its settings. Its line may fail just then.
-const CONFIGURE_DEADLINE: Duration = Duration::from_mins(15);
+/// How long a worker may take to return after a trial of its settings or its binary. Its line may fail just then.
+const TRIAL_DEADLINE: Duration = Duration::from_mins(15);
 /// How long the tasks must stay healthy after a reboot. It equals a rollout's default.
 const MIN_HEALTHY: Duration = Duration::from_secs(10);
 /// New settings have failed once a new problem has lasted this long.
@@ -103,7 +103,7 @@ impl JobRunner {
     pub(super) async fn maintain(&self) -> Verdict {
         let deadline = match self.request.action {
             Action::Reboot { deadline_ms, .. } => Duration::from_millis(deadline_ms),
-            _ => CONFIGURE_DEADLINE,
+            _ => TRIAL_DEADLINE,
         };
         let mut last_report = None;
         let poll = async {
@@ -183,10 +183,6 @@ impl JobRunner {
 
     /// Sends the request once. Returns `None` without a reply.
     async fn request_progress(&self, attached: &AttachedSession) -> Option<Progress> {
-        if attached.level < MAINTENANCE {
-            let reason = format!("upgrade this worker: `{}` needs release 0.7.0 or later", self.request.action.name());
-            return Some(self.refusal(attached, Code::Unsupported, reason));
-        }
         let (job, caller) = (self.job.id, self.request.who.clone());
         let (class, body) = match &self.request.action {
             Action::Configure { set, unset } => {
@@ -205,6 +201,7 @@ impl JobRunner {
                 let baseline = self.machine.as_ref()?.baseline.clone();
                 (class::REBOOT, encode(&Reboot { job, caller, options: options.clone(), baseline }))
             }
+            Action::Upgrade => return self.request_trial(attached).await,
             Action::Exec { .. } | Action::File { .. } => return None,
         };
         decode(&attached.session.request(class, body, ACK_TIMEOUT).await.ok()?).ok()

@@ -47,15 +47,6 @@ impl WorkerSession {
         }
     }
 
-    /// Sends an archive to a worker of release 0.1.0.
-    pub(super) async fn serve_whole_archive(&self, digest: Digest, stream: Stream) {
-        let _permit = self.limits.download_permits.acquire().await;
-        match self.authorize_archive(digest).await {
-            Ok(()) => self.context.attacher.proxies.send_whole_archive(self.peer.node, digest, stream).await,
-            Err(failure) => stream.reset(failure),
-        }
-    }
-
     async fn authorize_archive(&self, digest: Digest) -> Result<(), Failure> {
         let group = &self.context.attacher.group;
         let is_allowed = || group.state().flows().archives().may_download(self.peer.node, digest);

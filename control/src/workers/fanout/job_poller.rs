@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
 use longshore_transport::Account;
 use longshore_wire::job::{PartRequest, ResponsePart};
-use longshore_wire::{Code, Failure, NodeId, Outcome, RequestId, class, decode, encode, replay};
+use longshore_wire::{Code, Failure, NodeId, Outcome, RequestId, class, decode, encode};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -34,6 +34,8 @@ pub(super) struct FanOutContext {
     pub(super) lifecycle: Lifecycle,
     /// The encoded [`JobRequest`](longshore_wire::job::JobRequest).
     pub(super) body: Bytes,
+    /// Whether the job may go to a worker below the floor, as an upgrade and a ping may.
+    pub(super) ignores_floor: bool,
     pub(super) max_part_bytes: u32,
     pub(super) timeout: Duration,
     /// How long a worker may be disconnected after its job has started.
@@ -113,7 +115,7 @@ impl JobPoller {
                 ResponseEvent::Part(bytes.into())
             }
             Ok(ResponsePart::Last(bytes)) => ResponseEvent::End(Ok(bytes.into())),
-            Ok(ResponsePart::Failed(failure)) => ResponseEvent::End(Err(map_unknown_handler(failure))),
+            Ok(ResponsePart::Failed(failure)) => ResponseEvent::End(Err(failure)),
             Ok(ResponsePart::NeverReceived | ResponsePart::Forgotten) => {
                 let message = "the worker no longer has this job: it has restarted, or was disconnected for too long";
                 ResponseEvent::End(Err(Failure::unknown(Code::Unavailable, message)))
@@ -130,6 +132,9 @@ impl JobPoller {
 
     /// Sends the request, and returns the first part.
     async fn start_job(&mut self) -> Result<ResponsePart, Failure> {
+        if !self.context.ignores_floor {
+            self.context.requests.check_floor(self.worker)?;
+        }
         self.deadline = Instant::now() + self.context.timeout + RESPONSE_MARGIN;
         loop {
             let job = RequestId::from(Ulid::generate());
@@ -202,17 +207,6 @@ impl JobPoller {
             _ => failure,
         }
     }
-}
-
-/// Workers reject an unknown handler with `not_found`, which callers would mistake for a missing file or instance.
-pub(crate) fn map_unknown_handler(failure: Failure) -> Failure {
-    if replay::is_unknown_service(&failure) {
-        return Failure::new(
-            Code::Unsupported,
-            "upgrade this worker: it runs an older release that does not support this request",
-        );
-    }
-    failure
 }
 
 /// Whether the code means that there is currently no route to the worker.

@@ -23,7 +23,7 @@ use longshore_state::reconcile::{Reconciliation, StepKey};
 use longshore_state::{Command, State, Task};
 use longshore_transport::Session;
 use longshore_wire::deployment::Phase;
-use longshore_wire::level::{IDENTITY, TOPICS};
+use longshore_wire::level::FLOOR;
 use longshore_wire::task::{NodeState, TaskSpec};
 use longshore_wire::{Code, Epoch, Failure, Labels, NodeId, StatusMessage, TaskId, class, encode};
 use std::collections::HashMap;
@@ -201,7 +201,7 @@ impl Actor {
         self.attempts.retain(|job, attempt| attempt.is_running || !predicate(job));
     }
 
-    /// Removes the attempts that are long past their backoff, or whose start command appears in the report.
+    /// Removes the attempts that are long past their backoff, or whose deployment appears in the report.
     fn prune_attempts(&mut self, view: &ConnectionView, now: Instant) {
         let is_reported = |job: &Job| match (job, &view.report) {
             (Job::Step(StepKey::Start(task, revision)), Some(report)) => report.tasks.iter().any(|status| {
@@ -225,7 +225,7 @@ impl Actor {
         let (Some(attached), Some(node)) = (&view.attached, state.nodes().node(self.worker())) else { return };
         let is_withheld =
             || view.report.as_ref().is_some_and(|report| state.flows().must_withhold_labels(node.id, &report.tasks));
-        let is_strict = (state.nodes().is_strict() || node.ignored_labels.is_some()) && attached.level >= IDENTITY;
+        let is_strict = state.nodes().is_strict() || node.ignored_labels.is_some();
         let class = if is_strict { class::STRICT_LABELS } else { class::LABELS };
         let labels = if is_strict && !node.labels.is_empty() {
             Arc::new(node.merged_labels())
@@ -233,7 +233,7 @@ impl Actor {
             Arc::clone(&node.set_labels)
         };
         let current = Some((class, Arc::clone(&labels)));
-        if attached.level >= TOPICS && self.sent_labels != current && !is_withheld() {
+        if attached.level >= FLOOR && self.sent_labels != current && !is_withheld() {
             let (session, body) = (attached.session.clone(), encode(&labels));
             if self.try_notify(Job::SendLabels, session, class, body) {
                 self.sent_labels = current;
@@ -312,7 +312,7 @@ impl Actor {
         }
     }
 
-    /// Whether a start command for the task is in flight, or was acknowledged too recently to appear in a report. If
+    /// Whether a deployment for the task is in flight, or was acknowledged too recently to appear in a report. If
     /// so, a report without the task does not prove that it has ended.
     fn is_start_pending(&self, task: &TaskId) -> bool {
         let now = Instant::now();

@@ -1,15 +1,14 @@
-//! Transfers an archive to a worker: commands it to download the archive, or pushes the archive to a 0.1.0 worker.
+//! Commands a worker to download an archive, and serves that download.
 
 use super::connection::WorkerConnection;
 use super::{Proxies, ProxyOptions};
-use crate::resources::blobs::{SendOptions, push_file, send_file_with};
+use crate::resources::blobs::{SendOptions, send_file_with};
 use crate::resources::deltas::{DeltaFiles, Deltas};
 use longshore_state::State;
 use longshore_transport::Stream;
 use longshore_wire::file::DeltaGet;
-use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::worker::ArchiveHead;
-use longshore_wire::{Code, Digest, Epoch, Failure, NodeId, class, decode, encode, replay};
+use longshore_wire::{Code, Digest, Epoch, Failure, class, decode, encode};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -61,16 +60,6 @@ impl Proxies {
         Err(Failure::new(Code::NotFound, "this control node has no version of the app that the worker has"))
     }
 
-    /// Serves `blob.get`, with which a 0.1.0 worker downloads the archive for a request.
-    pub(crate) async fn send_whole_archive(&self, worker: NodeId, digest: Digest, stream: Stream) {
-        let required_level = self.state().flows().archives().level_of(worker, digest);
-        if self.attached(worker).is_some_and(|attached| attached.level < required_level) {
-            let message = format!("upgrade this worker: the app needs feature level {required_level}");
-            return stream.reset(Failure::new(Code::Unsupported, message));
-        }
-        self.send_archive(digest, SendOptions::default(), stream).await;
-    }
-
     /// Makes the worker download an archive. Also succeeds while the download is still in progress: the proxy repeats
     /// the command for as long as the archive is needed.
     pub(super) async fn transfer_archive(
@@ -79,31 +68,18 @@ impl Proxies {
         digest: Digest,
         epoch: Epoch,
     ) -> Result<(), Failure> {
-        let (path, size) = self.local_archive(digest).await?;
+        let (_, size) = self.local_archive(digest).await?;
         let attached =
             worker.attached().ok_or_else(|| Failure::new(Code::NotConnected, "the worker is not connected"))?;
         let head = encode(&ArchiveHead { epoch, digest, size });
-        let is_complete = if attached.level >= DURABLE_WORKERS {
-            let reply = attached.session.request(class::FETCH, head, FETCH_TIMEOUT).await;
-            reply.map(|reply| matches!(decode(&reply), Ok(true)))
-        } else {
-            check_free_space(worker, size)?;
-            let _permit = self.transfer_permits.acquire().await;
-            push_file(&path, attached.session.open(class::ARCHIVE, head).await?).await.map(|()| true)
-        };
-        if is_complete.map_err(|failure| self.handle_transfer_failure(digest, failure))? {
+        let reply = attached.session.request(class::FETCH, head, FETCH_TIMEOUT).await;
+        if matches!(reply, Err(Failure { code: Code::Corrupt, .. })) {
+            self.options.blobs.invalidate(digest);
+        }
+        if matches!(decode(&reply?), Ok(true)) {
             worker.add_archive(digest);
         }
         Ok(())
-    }
-
-    /// Invalidates the local copy if the worker found it corrupt, and maps a 0.1.0 worker's full disk to a costly
-    /// failure.
-    fn handle_transfer_failure(&self, digest: Digest, failure: Failure) -> Failure {
-        if failure.code == Code::Corrupt {
-            self.options.blobs.invalidate(digest);
-        }
-        if replay::is_disk_full(&failure) { Failure { code: Code::TooLarge, ..failure } } else { failure }
     }
 
     /// Returns the path and size of this node's verified copy. Waits briefly if it must be fetched from another control
@@ -140,15 +116,4 @@ fn rank_bases(state: &State, request: &DeltaGet) -> Vec<Digest> {
     }
     bases.sort();
     bases.into_iter().map(|(_, digest)| digest).collect()
-}
-
-/// Checks that the archive fits on the worker's disk. A 0.1.0 worker does not check this itself.
-fn check_free_space(worker: &WorkerConnection, size: u64) -> Result<(), Failure> {
-    let Some(free) = worker.free_space().filter(|free| *free < size) else { return Ok(()) };
-    let size_mib = size.div_ceil(1 << 20);
-    let free_mib = free >> 20;
-    Err(Failure::new(
-        Code::NoSpace,
-        format!("no space: needs {size_mib} MiB, but the worker's disk has {free_mib} MiB free"),
-    ))
 }

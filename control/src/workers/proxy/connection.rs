@@ -52,7 +52,7 @@ struct ConnectionState {
     attached: Option<AttachedSession>,
     /// The worker's last report of its state, tasks and archives.
     report: Option<Report>,
-    /// Whether `report` is newer than the attach and the last start command.
+    /// Whether `report` is newer than the attach and the last deployment.
     has_reported: bool,
     /// The report's number, if the report was stored unfiltered. Only then can it be the base of a delta.
     base_number: Option<u64>,
@@ -96,7 +96,7 @@ pub(crate) struct ConnectionView {
     pub(crate) attached: Option<AttachedSession>,
     /// The worker's last report of its state, tasks and archives.
     pub(crate) report: Option<Report>,
-    /// Whether the report is newer than the attach and the last start command. If not, it may omit a running task.
+    /// Whether the report is newer than the attach and the last deployment. If not, it may omit a running task.
     pub(crate) has_reported: bool,
     /// When the last session closed. Only meaningful without a session.
     pub(crate) detached_at: Instant,
@@ -275,11 +275,6 @@ impl WorkerConnection {
         if state.capacity.replace(info.capacity()) != Some(info.capacity()) {
             self.changed.notify_one();
         }
-    }
-
-    /// Free bytes in the worker's data directory, as it last reported.
-    pub(super) fn free_space(&self) -> Option<u64> {
-        self.state().free_space
     }
 
     /// Adds the last reported faults of the disk, configuration, certificate checks and clock to `report`.

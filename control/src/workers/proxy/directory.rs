@@ -3,7 +3,6 @@
 use super::connection::ConnectionView;
 use crate::workers::ServiceCatalog;
 use longshore_state::{Command, State};
-use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::service::ServiceDirectory;
 use longshore_wire::{NodeId, encode};
 use sha2::{Digest as _, Sha256};
@@ -51,7 +50,6 @@ impl DirectorySync {
     /// if its session closes.
     pub(super) fn next(&mut self, catalog: &ServiceCatalog, view: &ConnectionView) -> Option<Vec<u8>> {
         let attached = view.attached.as_ref()?;
-        self.is_outdated &= attached.level >= SAFE_CHANGES;
         if !self.is_outdated || !catalog.has_reached(self.min_index) {
             return None;
         }

@@ -1,14 +1,13 @@
-//! Seals a task's secrets for the session over which its start or deploy command is sent.
+//! Seals a task's secrets for the session over which its deployment is sent.
 
 use super::Proxies;
 use longshore_state::SecretVersion;
 use longshore_transport::Peer;
 use longshore_wire::deployment::Deployment;
 use longshore_wire::secret::SecretValue;
-use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, encode};
 
-/// The secrets that accompany a start or deploy command.
+/// The secrets that accompany a deployment.
 #[derive(Default)]
 pub(super) struct SealedSecrets {
     /// The secret values, encrypted for the worker's session, as sent in
@@ -34,18 +33,6 @@ impl SealedSecrets {
 }
 
 impl Proxies {
-    /// Seals the secret values that a specification references, so that only `peer` can open them.
-    pub(super) fn seal_secrets(&self, spec: &TaskSpec, peer: &Peer) -> Result<SealedSecrets, Failure> {
-        if spec.secrets.is_empty() {
-            return Ok(SealedSecrets::default());
-        }
-        let state = self.options.group.state();
-        // Authorize with the session's credential, because the worker's record may stem from another session.
-        let stored = state.flows().resolver().secrets_to_send(spec, peer.node, &peer.credential)?;
-        // A start command never carries another app's secret, so the stored name is the declared one.
-        Ok(self.seal(stored.into_iter().map(|stored| (stored.secret.name.clone(), stored)), peer))
-    }
-
     /// Seals the secret values that a deployment references, so that only `peer` can open them.
     pub(super) fn seal_deployment_secrets(
         &self,
@@ -56,6 +43,7 @@ impl Proxies {
             return Ok(SealedSecrets::default());
         }
         let state = self.options.group.state();
+        // Authorize with the session's credential, because the worker's record may stem from another session.
         Ok(self.seal(state.flows().resolver().deployment_secrets(deployment, peer.node, &peer.credential)?, peer))
     }
 

@@ -2,7 +2,6 @@
 
 use super::Proxies;
 use super::connection::WorkerConnection;
-use super::secrets::SealedSecrets;
 use longshore_state::reconcile::Step;
 use longshore_transport::Session;
 use longshore_wire::worker::{OwnerCommand, WorkerCommand};
@@ -25,13 +24,11 @@ impl StepRunner {
     pub(super) async fn run(self, step: Step) -> Result<(), Failure> {
         match step {
             Step::Push(digest) => self.proxies.transfer_archive(&self.connection, digest, self.epoch).await,
-            Step::Start(spec) => {
-                let secrets = self.proxies.seal_secrets(&spec, self.session.peer())?;
-                self.send_task(WorkerCommand::Start(spec), secrets).await
-            }
             Step::Deploy(deployment) => {
                 let secrets = self.proxies.seal_deployment_secrets(&deployment, self.session.peer())?;
-                self.send_task(WorkerCommand::Deploy(deployment), secrets).await
+                let result = self.send_with_secrets(WorkerCommand::Deploy(deployment), secrets.sealed.clone()).await;
+                self.connection.mark_report_outdated();
+                result.map_err(|failure| secrets.with_advice(failure))
             }
             Step::Stop(task, grace_ms, recorded_losses) => {
                 self.send_command(WorkerCommand::Stop { task, grace_ms, recorded_losses }).await
@@ -39,13 +36,6 @@ impl StepRunner {
             Step::SetState(desired) => self.send_command(WorkerCommand::SetState { desired }).await,
             Step::DropArchives(digests) => self.send_command(WorkerCommand::DropArchives { digests }).await,
         }
-    }
-
-    /// Sends a start or deploy command.
-    async fn send_task(&self, command: WorkerCommand, secrets: SealedSecrets) -> Result<(), Failure> {
-        let result = self.send_with_secrets(command, secrets.sealed.clone()).await;
-        self.connection.mark_report_outdated();
-        result.map_err(|failure| secrets.with_advice(failure))
     }
 
     async fn send_command(&self, command: WorkerCommand) -> Result<(), Failure> {

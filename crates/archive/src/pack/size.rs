@@ -4,7 +4,7 @@ use super::collect::too_many_bytes;
 use super::images::Images;
 use crate::layout::{self, BLOCK_BYTES};
 use crate::{ArchiveError, Limits};
-use longshore_wire::app::{FileEntry, MAX_SMALL_ARCHIVE_BYTES};
+use longshore_wire::app::FileEntry;
 
 /// Room for the flows in the manifest, and for the headers and configurations of images.
 const MARGIN_BYTES: u64 = 1 << 20;
@@ -30,27 +30,16 @@ pub(super) fn check(files: &[FileEntry], images: &Images) -> Result<(), ArchiveE
 }
 
 /// Leaves images compressed if they would not fit beside `files`. Returns a warning for each.
-pub(super) fn fit(
-    files: &[FileEntry],
-    images: &mut Images,
-    accepts_huge: &dyn Fn() -> bool,
-) -> Result<Vec<String>, ArchiveError> {
+pub(super) fn fit(files: &[FileEntry], images: &mut Images) -> Result<Vec<String>, ArchiveError> {
     check(files, images)?;
     // An entry of the manifest is smaller than a block.
     let others = of_archive(files.len() * BLOCK_BYTES, files) + MARGIN_BYTES;
-    let must_be_small = others + images.size() > MAX_SMALL_ARCHIVE_BYTES
-        && of_archive(0, files) + images.least_size() <= MAX_SMALL_ARCHIVE_BYTES
-        && !accepts_huge();
-    let (limit, advice) = if must_be_small {
-        (MAX_SMALL_ARCHIVE_BYTES, "; `apply` and `app deploy` allow more once every node runs 0.8.0")
-    } else {
-        (Limits::default().max_bytes, "")
-    };
+    let limit = Limits::default().max_bytes;
     let compressed = images.shrink_to(limit.saturating_sub(others));
     let compressed = compressed.map_err(|error| ArchiveError::io("a temporary file", std::io::Error::other(error)))?;
     let describe = |path| {
         format!(
-            "'{path}' stays compressed to fit into {} GiB, so workers download each changed layer whole{advice}",
+            "'{path}' stays compressed to fit into {} GiB, so workers download each changed layer whole",
             limit >> 30
         )
     };
@@ -64,17 +53,13 @@ mod tests {
     use crate::manifest::entry;
 
     #[test]
-    fn an_image_stays_compressed_only_if_that_lets_an_older_node_read_the_archive() {
-        let count_compressed = |size: u64, accepts_huge: bool| {
+    fn an_image_stays_compressed_only_if_it_does_not_fit_otherwise() {
+        let count_compressed = |size: u64| {
             let mut images = Images::default();
             images.add("web.tar", compressed_image("amd64"), &mut drop).unwrap();
-            fit(&[FileEntry { size, ..entry("large", b"") }], &mut images, &|| accepts_huge).map(|it| it.len()).ok()
+            fit(&[FileEntry { size, ..entry("large", b"") }], &mut images).map(|it| it.len()).ok()
         };
-        let tight = MAX_SMALL_ARCHIVE_BYTES - 20_000;
-        assert_eq!(
-            [100, tight, 2 << 30, 8 << 30].map(|size| count_compressed(size, false)),
-            [Some(0), Some(1), Some(0), None]
-        );
-        assert_eq!(count_compressed(tight, true), Some(0));
+        let tight = Limits::default().max_bytes - 20_000;
+        assert_eq!([100, 2 << 30, tight, 8 << 30].map(count_compressed), [Some(0), Some(0), Some(1), None]);
     }
 }

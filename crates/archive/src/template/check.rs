@@ -38,7 +38,7 @@ pub(crate) fn check_file_name(name: &str) -> Result<(), SettingsError> {
     path::check(name.as_bytes()).map(drop).map_err(|_| SettingsError::InvalidFileName(name.to_owned()))
 }
 
-/// Validates the `env` and `files` tables of a manifest or a start command, which need not originate from `app.toml`.
+/// Validates the `env` and `files` tables of a manifest or a deployment, which need not originate from `app.toml`.
 pub(crate) fn check_names(
     env: &BTreeMap<String, String>,
     files: &BTreeMap<String, String>,

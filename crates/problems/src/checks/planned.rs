@@ -3,7 +3,7 @@
 use crate::finding::Finding;
 use crate::scan::Inputs;
 use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject, Severity};
-use longshore_state::queue::TargetState;
+use longshore_state::queue::{Phase, Target, TargetState};
 use longshore_wire::NodeId;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,7 +18,9 @@ impl PlannedGaps {
         let mut commands: HashMap<_, _> = upgrading.map(|node| (*node, "node upgrade".to_owned())).collect();
         let entries = inputs.state.queue().entries().filter(|entry| entry.request.action.is_maintenance());
         for entry in entries.filter(|entry| entry.counts[TargetState::Started] > 0) {
-            for (worker, target) in entry.targets(None).filter(|(_, target)| target.state() == TargetState::Started) {
+            // The download before an upgrade restarts nothing.
+            let is_restarting = |target: &Target| matches!(target.phase, Phase::Started(it) if !it.needs_release);
+            for (worker, target) in entry.targets(None).filter(|(_, target)| is_restarting(target)) {
                 let controls = target.machine.iter().flat_map(|machine| &machine.controls);
                 commands.extend(controls.chain([&worker]).map(|node| (*node, entry.request.action.name().to_owned())));
             }

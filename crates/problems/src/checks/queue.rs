@@ -43,7 +43,7 @@ fn is_repetition(later: &Entry, entry: &Entry) -> bool {
     let (action, earlier) = (&later.request.action, &entry.request.action);
     if earlier.is_maintenance() {
         // A failed change is corrected with other values.
-        return action.is_maintenance() && action.keys() == earlier.keys();
+        return action.name() == earlier.name() && action.keys() == earlier.keys();
     }
     action == earlier && later.request.blob == entry.request.blob
 }

@@ -92,10 +92,19 @@ fn check_rejected(inputs: &Inputs, findings: &mut Vec<Finding>) {
 
 /// A worker that was offline during an upgrade lacks the protections of the new release.
 fn check_release(node: &Node, oldest_control: Option<[u32; 3]>) -> Option<Finding> {
-    let texts = ["runs an older release than the control nodes", "run an older release than the control nodes"];
-    let advice = "Upgrade it with `longshore node upgrade FILE`";
-    let is_older = release_numbers(&node.release)? < oldest_control?;
-    is_older.then(|| warning(Kind::WorkerOutdated, node.id, texts, advice).detail(format!("It has {}", node.version())))
+    let texts = if node.is_below_floor() && node.state != NodeState::Launching {
+        [
+            "keeps its tasks, but gets no changes until it is upgraded",
+            "keep their tasks, but get no changes until they are upgraded",
+        ]
+    } else if release_numbers(&node.release)? < oldest_control? {
+        ["runs an older release than the control nodes", "run an older release than the control nodes"]
+    } else {
+        return None;
+    };
+    let advice =
+        "Upgrade it with `longshore node upgrade FILE`. If it is off, add `--queue` once the feature level is unpinned";
+    Some(warning(Kind::WorkerOutdated, node.id, texts, advice).detail(format!("It has {}", node.version())))
 }
 
 fn check_ignored_settings(inputs: &Inputs, node: &Node) -> impl Iterator<Item = Finding> + use<> {

@@ -79,7 +79,7 @@ impl Flows {
                 }
                 Move::Drop if !task.is_done() => task.assigned = false,
                 Move::CatchUp if self.nodes().replays_old_rollouts() => {
-                    if self.replay().must_catch_up_secrets(&instance, &task, node) {
+                    if self.must_catch_up_secrets(&instance, &task, node) {
                         self.release_secrets(&mut task, new_revision);
                     }
                     if instance.must_catch_up(&task, node) {

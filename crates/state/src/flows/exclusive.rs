@@ -77,7 +77,7 @@ pub struct Leases<'a> {
 
 impl Leases<'_> {
     /// The task revisions for which a worker is granted leases now. Only tasks in its last report qualify. A later
-    /// report without the task thus proves that it is not running, even if a start command is still in flight.
+    /// report without the task thus proves that it is not running, even if a deployment is still in flight.
     pub fn grants(self, worker: NodeId, reported: &[TaskStatus]) -> Vec<LeaseGrant> {
         let is_open = !self.nodes.is_waiting_for_old_leases()
             && self.nodes.node(worker).is_some_and(|node| node.closing.is_none());

@@ -1,18 +1,11 @@
 //! Decides for how long a task's process must stay ready. Its worker measures that time, so it continues while the
 //! leader or the owner changes.
 
-use crate::flows::Flows;
 use crate::flows::record::Instance;
 use crate::flows::rollout::RolloutState;
 use crate::flows::tables::Instances;
 use crate::flows::tasks::Task;
-use longshore_wire::NodeId;
 use longshore_wire::deployment::MIN_READY_TIME_MS;
-use longshore_wire::level::MIN_READY;
-use std::collections::BTreeSet;
-
-/// A warning names at most this many workers.
-const MAX_NAMED_WORKERS: usize = 5;
 
 impl Instances {
     /// A task's `min_ready`: that of the rollout which has changed it last, or else the stored one. If a rollout of a
@@ -30,39 +23,6 @@ impl Instances {
         let of_secrets = of_secrets.filter(|rollout| secrets_revision >= rollout.revision);
         let times = of_spec.into_iter().chain(of_secrets).map(|rollout| rollout.options.min_ready_ms);
         times.max_by_key(|time| time.unwrap_or(MIN_READY_TIME_MS)).unwrap_or_else(|| instance.own_min_ready_ms())
-    }
-}
-
-impl Flows {
-    /// Warns of the workers that would ignore the `min_ready` of a new rollout, or else the stored one. `before` is
-    /// `None` for a new instance, and `joining` are the workers that have yet to get a task.
-    pub fn min_ready_warning(&self, before: Option<&Instance>, after: &Instance, joining: &[NodeId]) -> Option<String> {
-        let min_ready_ms = match before {
-            Some(before) if before.rollout != after.rollout => after.rollout.as_ref()?.options.min_ready_ms,
-            Some(before) if before.secret_rollout != after.secret_rollout => {
-                after.secret_rollout.as_ref()?.rollout.options.min_ready_ms
-            }
-            _ => after.own_min_ready_ms(),
-        };
-        if min_ready_ms? == MIN_READY_TIME_MS {
-            return None;
-        }
-        let joining = joining.iter().filter_map(|id| self.nodes().node(*id));
-        let workers = self.placed_tasks(after).map(|(_, node)| node).chain(joining);
-        let older: BTreeSet<&str> =
-            workers.filter(|node| node.supported_level() < MIN_READY).map(|node| node.name.as_str()).collect();
-        if older.is_empty() {
-            return None;
-        }
-        let mut names = older.iter().copied().take(MAX_NAMED_WORKERS).collect::<Vec<_>>().join(", ");
-        if older.len() > MAX_NAMED_WORKERS {
-            names += &format!(" and {} more", older.len() - MAX_NAMED_WORKERS);
-        }
-        Some(format!(
-            "workers before 0.7.0 ignore the `min_ready` of '{}', and keep {} s: {names}",
-            after.name,
-            MIN_READY_TIME_MS / 1000
-        ))
     }
 }
 

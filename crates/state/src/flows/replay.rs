@@ -1,11 +1,10 @@
-//! The rollout rules of feature levels up to 9, under which apply itself chooses each wave. They replay old logs, and
-//! serve clusters below level 10, so they are frozen. The current rules are in `rollouts`.
+//! The rollout rules of feature levels up to 9, under which apply itself chooses each wave. They only replay old logs,
+//! so they are frozen. The current rules are in `rollouts`.
 //!
 //! `conversion` hands their rollouts over when the level rises, and `verdict` judges the tasks of older workers.
 
 mod canary;
 mod conversion;
-pub(crate) mod evaluation;
 mod next_wave;
 mod pinned_secrets;
 mod predicates;

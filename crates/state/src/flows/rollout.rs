@@ -225,12 +225,18 @@ impl Flows {
     /// anywhere yet, so the rollout must not complete while all workers are disconnected.
     pub(crate) fn instance_wait_reason(&self, instance: &Instance, needs_worker: bool) -> Option<&'static str> {
         let mut placed = self.placed_tasks(instance).peekable();
+        let is_away = |node: &Node| node.is_disconnected() || self.nodes().passes_by(node);
         if self.placed_tasks(instance).any(|(task, _)| self.leases().restore_wait_reason(task).is_some()) {
             Some("its tasks are waiting for their workers to report after a restore")
         } else if instance.desired_state == DesiredInstanceState::Paused {
             Some("the instance is paused")
-        } else if needs_worker && placed.peek().is_some() && placed.all(|(_, node)| node.is_disconnected()) {
-            Some("no worker of the instance is connected")
+        } else if needs_worker && placed.peek().is_some() && placed.all(|(_, node)| is_away(node)) {
+            let is_connected = self.placed_tasks(instance).any(|(_, node)| !node.is_disconnected());
+            Some(if is_connected {
+                "its connected workers must be upgraded first"
+            } else {
+                "no worker of the instance is connected"
+            })
         } else {
             None
         }

@@ -1,6 +1,5 @@
 //! Which site directory of its app each task uses. A worker evaluates `site_dir` in the same way.
 
-use crate::event::list_names;
 use crate::flows::Flows;
 use crate::flows::record::Instance;
 use crate::flows::tables::Apps;
@@ -8,7 +7,6 @@ use crate::flows::tasks::Task;
 use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use longshore_wire::NodeId;
-use longshore_wire::level::SITE_DIRS;
 use longshore_wire::site_dir::{SiteDigests, SiteDir, SiteDirError, SiteUse};
 
 fn resolve(pattern: &SiteDir, node: &Node) -> Result<String, SiteDirError> {
@@ -76,8 +74,8 @@ impl Flows {
             .any(|task| task.should_run() && digest(task, old).is_some() && digest(task, new).is_none())
     }
 
-    /// Warns of what a change does to the site directories, and of the workers that would adopt by older rules. `self` is
-    /// the state after the change, in which `workers` run the version `to`.
+    /// Warns of what a change does to the site directories. `self` is the state after the change, in which `workers`
+    /// run the version `to`.
     pub fn site_warnings(
         &self,
         instance: &Instance,
@@ -88,22 +86,6 @@ impl Flows {
         let has_task = |worker: &NodeId| before.tasks.at(&instance.name, *worker).is_some();
         let earlier =
             before.site_dirs().usage(instance, from, &Vec::from_iter(workers.iter().copied().filter(has_task)));
-        let mut warnings = self.site_dirs().usage(instance, to, workers).warnings(&instance.name, &earlier);
-        let may_adopt = |node: &&Node| before.tasks.at(&instance.name, node.id).is_none_or(|task| task.is_hand_run());
-        let nodes = workers.iter().filter_map(|id| self.nodes().node(*id));
-        let older = nodes.filter(|node| node.supported_level() < SITE_DIRS).filter(may_adopt);
-        let older = Vec::from_iter(older.map(|node| node.name.clone()));
-        if self.apps.adopts_project(instance, to) && !older.is_empty() {
-            warnings.push(older_adopters_warning(&instance.name, &older));
-        }
-        warnings
+        self.site_dirs().usage(instance, to, workers).warnings(&instance.name, &earlier)
     }
-}
-
-/// Warns of workers that adopt by the rules of an earlier release.
-fn older_adopters_warning(instance: &str, workers: &[String]) -> String {
-    format!(
-        "workers before 0.9.0 may lose settings when '{instance}' adopts their project, so upgrade them first: {}",
-        list_names(workers)
-    )
 }

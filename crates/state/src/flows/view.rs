@@ -10,7 +10,7 @@ use crate::flows::tasks::Task;
 use crate::nodes::Nodes;
 use longshore_wire::delivery::{Backlog, Blockage};
 use longshore_wire::deployment::Phase;
-use longshore_wire::lease::LeaseLength;
+use longshore_wire::level::FLOOR_RELEASE;
 use longshore_wire::task::{NodeState, TaskState, TaskStatus};
 
 /// A task is displayed as lost once its worker has been disconnected for this long.
@@ -62,7 +62,7 @@ impl TaskViews<'_> {
         };
         let is_being_sent = never_started && task.should_run() && task.start_error.is_none();
         if task.should_run()
-            && (status.is_none() || (last_state == TaskState::Pending && task.lease != LeaseLength::DEFAULT))
+            && status.is_none()
             && matches!(worker, Some(NodeState::Ready | NodeState::Standby))
             && let Some(reason) = self.worker_too_old_reason(task).or_else(|| self.resolver.secret_error(task))
         {
@@ -111,16 +111,20 @@ impl TaskViews<'_> {
 
     /// The reason why a task is not sent to its worker, if the worker's binary is too old for it.
     pub fn worker_too_old_reason(self, task: &Task) -> Option<String> {
-        let node = self.nodes.node(task.node).filter(|node| node.supported_level() < self.nodes.level())?;
-        let (app, _) = self.apps.flow_of(self.instances.get(&task.instance)?, task.version)?;
-        let needed = app.manifest.level().max(task.lease.level());
-        let supported = node.supported_level();
-        if needed <= supported {
-            return None;
+        let node = self.nodes.node(task.node).filter(|node| node.level < self.nodes.level())?;
+        let (name, supported) = (&node.name, node.level);
+        if node.is_below_floor() {
+            let is_waiting =
+                task.should_run() && !task.is_done() && task.current_status().is_none_or(|it| it.update < task.update);
+            return is_waiting.then(|| {
+                format!("upgrade this worker: '{name}' runs a release before {FLOOR_RELEASE}, which gets no changes")
+            });
         }
-        let feature = if needed == task.lease.level() { "`--lease`" } else { "the app" };
-        let name = &node.name;
-        Some(format!("upgrade this worker: {feature} needs feature level {needed}, and '{name}' has level {supported}"))
+        let (app, _) = self.apps.flow_of(self.instances.get(&task.instance)?, task.version)?;
+        let needed = app.manifest.level();
+        (needed > supported).then(|| {
+            format!("upgrade this worker: the app needs feature level {needed}, and '{name}' has level {supported}")
+        })
     }
 
     /// Why the task is blocked, if it is displayed as running. `worker` is the displayed state of its worker.

@@ -4,14 +4,13 @@ use crate::command::Command;
 use crate::machine::State;
 use crate::outcome::{Outcome, Reply};
 use longshore_wire::NodeId;
-use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::resources::Resources;
 
 impl State {
     /// The command that records a worker's totals, if the record differs and the cluster can store them.
     pub fn capacity_update(&self, node: NodeId, capacity: Resources) -> Option<Command> {
         let record = self.nodes().node(node).filter(|record| record.is_worker())?;
-        let needs_update = self.level() >= SAFE_CHANGES && record.capacity != capacity;
+        let needs_update = record.capacity != capacity;
         needs_update.then_some(Command::SetCapacity { node, capacity })
     }
 

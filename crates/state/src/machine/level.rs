@@ -11,8 +11,8 @@
 use crate::command::Command;
 use crate::machine::State;
 use crate::nodes::record::{ControlNode, Node};
-use longshore_wire::level::{FLEET, FLOOR, PIN_KEY, WORKER_LEVELS};
-use longshore_wire::{Code, Failure, NodeId, RequestId, Role, replay};
+use longshore_wire::level::{FLEET, FLOOR, PIN_KEY};
+use longshore_wire::{Code, Failure, NodeId, RequestId, Role};
 
 impl State {
     /// Checks that the cluster's feature level allows a command to enter the log.
@@ -26,7 +26,7 @@ impl State {
         if needed <= level {
             return Ok(());
         }
-        let requirement = replay::needs_feature_level(needed);
+        let requirement = format!("this needs feature level {needed}");
         if self.is_level_pinned() {
             let message = format!(
                 "{requirement}, and an operator has pinned the cluster at level {level}; unpin it with `longshore cluster level --release`"
@@ -88,11 +88,11 @@ impl State {
         if self.is_level_pinned() { supported.min(self.level()) } else { supported }
     }
 
-    /// The command that records a connected worker's level, if the record differs and the cluster can store it.
+    /// The command that records a connected worker's level, if the record differs.
     pub fn worker_level_update(&self, node: NodeId, boot: RequestId, level: u32) -> Option<Command> {
         let record =
             self.nodes().node(node).filter(|record| !record.is_control() && record.boot(Role::Worker) == Some(boot))?;
-        let needs_update = self.level() >= WORKER_LEVELS && record.supported_level() != level.max(FLEET);
+        let needs_update = record.supported_level() != level.max(FLEET);
         needs_update.then_some(Command::SetWorkerLevel { node, boot, level })
     }
 }

@@ -4,7 +4,6 @@
 use crate::command::Command;
 use crate::machine::State;
 use crate::outcome::{Outcome, Reply};
-use longshore_wire::level::TASK_CONFIG;
 use longshore_wire::{Code, Failure, Labels, NodeId};
 use std::sync::Arc;
 
@@ -15,7 +14,7 @@ impl State {
     /// The command that records a worker's reported platform, if the record differs and the cluster can store it.
     pub fn platform_update(&self, node: NodeId, platform: &Labels) -> Option<Command> {
         let record = self.nodes().node(node).filter(|record| record.is_worker())?;
-        let needs_update = self.level() >= TASK_CONFIG && *record.platform != *platform && is_valid_platform(platform);
+        let needs_update = *record.platform != *platform && is_valid_platform(platform);
         (needs_update && !self.has_fixed_platform(node))
             .then(|| Command::SetPlatform { node, platform: platform.clone() })
     }

@@ -4,16 +4,13 @@ use crate::command::Command;
 use crate::machine::State;
 use crate::nodes::registry::check_worker_addresses;
 use crate::outcome::{Outcome, Reply};
-use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::{ClusterUri, NodeId};
 
 impl State {
     /// The command that records a worker's site addresses, if the record differs and the cluster can store them.
     pub fn site_addresses_update(&self, node: NodeId, addresses: &[ClusterUri]) -> Option<Command> {
         let record = self.nodes().node(node).filter(|record| record.is_worker())?;
-        let needs_update = self.level() >= SAFE_CHANGES
-            && *record.site_addresses != *addresses
-            && check_worker_addresses(addresses).is_ok();
+        let needs_update = *record.site_addresses != *addresses && check_worker_addresses(addresses).is_ok();
         needs_update.then(|| Command::SetSiteAddresses { node, addresses: addresses.to_vec() })
     }
 

@@ -3,7 +3,7 @@
 use crate::nodes::Nodes;
 use crate::nodes::record::Node;
 use crate::outcome::{Outcome, Reply};
-use longshore_wire::level::{DURABLE_WORKERS, FIRST, FLEET, PLANNED_ROLLOUTS, SAFE_CHANGES};
+use longshore_wire::level::{DURABLE_WORKERS, FIRST, FLEET, FLOOR, PLANNED_ROLLOUTS, SAFE_CHANGES};
 use longshore_wire::{Code, Failure, NodeId, RequestId, Role};
 use std::sync::Arc;
 
@@ -21,6 +21,21 @@ impl Node {
     /// The highest feature level that this worker is known to support.
     pub fn supported_level(&self) -> u32 {
         self.level.max(FLEET)
+    }
+
+    /// Whether the worker's release is so old that it keeps its tasks, and can only be upgraded.
+    pub fn is_below_floor(&self) -> bool {
+        self.level < FLOOR
+    }
+
+    /// Whether a change can reach the worker's tasks now. Rollouts pass every other worker by.
+    pub fn takes_changes(&self) -> bool {
+        !self.is_disconnected() && !self.is_below_floor()
+    }
+
+    /// Whether new tasks may be placed on the worker.
+    pub(crate) fn accepts_tasks(&self) -> bool {
+        self.is_ready() && !self.is_below_floor()
     }
 }
 
@@ -111,6 +126,11 @@ impl Nodes {
     /// Whether the cluster's feature level is below 10, so that the rules of `flows::replay` apply.
     pub(crate) fn replays_old_rollouts(&self) -> bool {
         self.level() < PLANNED_ROLLOUTS
+    }
+
+    /// Whether rollouts pass a worker by for its release. Those that apply itself has planned did not.
+    pub(crate) fn passes_by(&self, worker: &Node) -> bool {
+        worker.is_below_floor() && !self.replays_old_rollouts()
     }
 
     /// Whether the cluster's feature level allows recording which workers have instance data, and which apps were

@@ -176,8 +176,8 @@ impl Node {
         self.runtimes.contains(runtime) && !self.missing_runtimes.contains(runtime)
     }
 
-    /// Whether new tasks may be placed on the worker.
-    pub(crate) fn accepts_tasks(&self) -> bool {
+    /// Whether the worker is connected, and neither on standby nor drained.
+    pub(crate) fn is_ready(&self) -> bool {
         self.state == NodeState::Ready && self.desired_state == DesiredNodeState::Ready
     }
 

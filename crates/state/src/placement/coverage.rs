@@ -25,6 +25,8 @@ pub enum SkipReason {
     /// The worker is on standby: it runs its existing tasks, but accepts no new ones.
     Standby,
     NotConnected,
+    /// The worker is below the floor.
+    Outdated,
     /// Only the worker itself reports the label of `--per`.
     MissingLabel,
     /// Under `--on all`, the task's reservation does not fit.
@@ -89,6 +91,7 @@ impl State {
                 DesiredNodeState::Drained => SkipReason::Drained,
                 DesiredNodeState::Standby => SkipReason::Standby,
                 DesiredNodeState::Ready if node.is_disconnected() => SkipReason::NotConnected,
+                DesiredNodeState::Ready if node.is_below_floor() => SkipReason::Outdated,
                 DesiredNodeState::Ready if !needed.is_zero() && lacks_task(node) && !room.fits(node) => {
                     SkipReason::InsufficientResources
                 }

@@ -39,7 +39,7 @@ impl Requirements {
         Some(Self {
             selector: Selector::parse_for_flow(&instance.selector).ok()?,
             runtime: app.manifest.runtime_of(flow).clone(),
-            level: app.manifest.level().max(instance.lease_level(instance.when_lost)),
+            level: app.manifest.level(),
             source: state
                 .flows
                 .catalog()

@@ -8,6 +8,7 @@ use super::{Requirements, entry_mut, partitions};
 use crate::flows::assign::Move;
 use crate::flows::options::Distribution;
 use crate::flows::record::Instance;
+use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
 use longshore_wire::{NodeId, ShortId};
@@ -52,6 +53,18 @@ pub(super) fn match_worker<'a>(node: &Node, trackers: impl Iterator<Item = &'a m
     }
 }
 
+/// Whether a task can never get a lease, because its worker is below the floor and lacks a valid revision. A restore
+/// leaves such tasks, and they must go to run elsewhere.
+fn is_stranded(task: &Task, node: &Node) -> bool {
+    let has_revision = || task.status.as_ref().is_some_and(|status| task.may_run(status.revision));
+    task.leased
+        && node.is_below_floor()
+        && !node.is_disconnected()
+        && task.should_run()
+        && !task.is_done()
+        && !has_revision()
+}
+
 impl InstanceTracker {
     /// Every worker must go through [`match_worker`] before the first plan.
     pub(super) fn new(state: &State, instance: &Instance) -> Self {
@@ -86,7 +99,6 @@ impl InstanceTracker {
         if changed.is_empty() {
             return Vec::new();
         }
-        let is_legacy = state.flows.nodes().replays_old_rollouts();
         let mut moves = Vec::new();
         let placing = instance.for_placement();
         // While a rollout moves tasks, its waves add them instead.
@@ -124,14 +136,10 @@ impl InstanceTracker {
                     self.deferred.lacking_room.insert(worker.short_id);
                 }
                 None if is_free && adds_all => moves.push((id, Move::Add)),
+                Some(task) if is_stranded(task, node) => moves.push((id, Move::Drop)),
                 Some(task) if !fits && requirements.is_left_to_rollout(task, node) => (),
                 Some(task) if !fits && !node.is_draining() && state.flows.ended_jobs().has_ended(task) => (),
                 Some(task) if !fits && task.should_run() && !task.is_done() => moves.push((id, Move::Drop)),
-                _ if !is_legacy => (),
-                Some(task) if fits && instance.must_catch_up(task, node) => moves.push((id, Move::CatchUp)),
-                Some(task) if state.flows.replay().must_catch_up_secrets(instance, task, node) => {
-                    moves.push((id, Move::CatchUp))
-                }
                 _ => (),
             }
         }

@@ -13,7 +13,7 @@ use crate::flows::restore::adoption_reason;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::record::Node;
-use longshore_wire::replay;
+use longshore_wire::level::FLOOR_RELEASE;
 
 /// The tasks or partitions of an instance that are not assigned to any worker yet, and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,11 +52,6 @@ pub enum UnplacedCause {
 
 impl Unplaced {
     fn new(count: usize, cause: UnplacedCause, reason: String) -> Self {
-        debug_assert_eq!(
-            replay::is_no_worker_reason(&reason),
-            cause == UnplacedCause::NoWorker,
-            "the reason text contradicts its cause code, so older CLI releases would misclassify it: {reason}"
-        );
         Self { count, cause, reason, groups: Vec::new() }
     }
 }
@@ -153,9 +148,8 @@ impl State {
         let Some(outdated) = outdated.first() else {
             return Some((UnplacedCause::NoWorker, self.no_worker_reason(group, requirements)));
         };
-        let level = requirements.level;
-        let feature = if level == instance.lease.level() { "`--lease`" } else { "the app" };
-        let reason = format!("{feature} needs feature level {level}; upgrade this worker: '{}'", outdated.name);
+        let reason =
+            format!("the app needs feature level {}; upgrade this worker: '{}'", requirements.level, outdated.name);
         Some((UnplacedCause::WorkerTooOld, reason))
     }
 
@@ -195,6 +189,7 @@ impl State {
             (0, format!("without the runtime '{}'", requirements.runtime)),
             (0, format!("without a task of '{source}', whose data it reads")),
             (0, "not connected".to_owned()),
+            (0, format!("on a release before {FLOOR_RELEASE}")),
             (0, "on standby or drained".to_owned()),
             (0, "already assigned a task of this instance".to_owned()),
             (0, "with the pinned data of another label value".to_owned()),
@@ -207,7 +202,8 @@ impl State {
                 !has_runtime,
                 !requirements.has_source_on(self, node),
                 node.is_disconnected(),
-                !node.accepts_tasks(),
+                node.is_below_floor(),
+                !node.is_ready(),
                 self.has_task(group.instance, node),
                 self.flows.grouping().is_pinned_to_other_group(group.instance, node),
             ];
@@ -218,9 +214,9 @@ impl State {
         let reasons: Vec<String> =
             reasons.iter().filter(|(count, _)| *count > 0).map(|(count, reason)| format!("{count} {reason}")).collect();
         if reasons.is_empty() {
-            replay::CLUSTER_HAS_NO_WORKER.to_owned()
+            "the cluster has no worker".to_owned()
         } else {
-            replay::no_worker_fits(&reasons.join(", "))
+            format!("no worker fits: {}", reasons.join(", "))
         }
     }
 }

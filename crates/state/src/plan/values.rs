@@ -69,27 +69,20 @@ impl State {
     /// Adds the tasks on `workers` whose templates read a label that differs in `after`.
     pub(super) fn plan_rendering(&self, after: &Self, workers: &[NodeId], plan: &mut InstancePlan) {
         let counted = BTreeSet::from_iter(plan.end.iter().chain(&plan.restart).copied());
-        let mut immediate = Vec::new();
         for task in workers.iter().filter_map(|worker| self.flows.tasks.at(&plan.instance, *worker)) {
             let Some((old, new)) = self.nodes().node(task.node).zip(after.nodes().node(task.node)) else { continue };
             let Some(settings) = self.flows.catalog().running_settings(task) else { continue };
             let usage = self.flows.resolver().label_use(task);
             let restarts = settings.schedule.is_none() && settings.restart != RestartPolicy::Never;
             if restarts
+                && !new.is_below_floor()
                 && task.should_run()
                 && !task.is_done()
                 && !counted.contains(&task.node)
                 && task.labels_on(old).changed_items(&new.merged_labels()).iter().any(|name| usage.includes(name))
             {
                 plan.may_restart.push(task.node);
-                if !self.flows.resolver().gets_labels_in_waves(task.node) {
-                    immediate.push(new.name.clone());
-                }
             }
-        }
-        if !immediate.is_empty() {
-            let (name, workers) = (&plan.instance, list_names(&immediate));
-            plan.warnings.push(format!("before 0.9.0, labels restart '{name}' at once, without waves: {workers}"));
         }
     }
 

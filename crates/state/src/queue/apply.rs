@@ -175,7 +175,7 @@ impl QueueUpdate<'_> {
                 && self.ctx.now_ms < entry.expires_ms()
                 && !(entry.is_reboot() && must_wait())
         };
-        let Some(entry) = self.queue.due(job.worker).into_iter().find(is_due) else {
+        let Some(entry) = self.queue.due(nodes, job.worker).into_iter().find(is_due) else {
             return Err(Failure::new(Code::Conflict, "the queued request cannot start on this worker now"));
         };
         let is_covered = entry.request.site.as_ref().is_none_or(|site| {

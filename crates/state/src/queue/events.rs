@@ -13,6 +13,9 @@ pub(super) fn added(request: &Request, workers: &[NodeId], nodes: &Nodes) -> New
         let digest = request.blob.map(|blob| blob.digest);
         event = event.with("path", &write.path).with("size", write.size).with("sha256", digest);
     }
+    if let Action::Upgrade = &request.action {
+        event = event.with("sha256", request.blob.map(|blob| blob.digest));
+    }
     if let Action::Configure { .. } = &request.action {
         event = event.with("keys", request.action.keys());
     }
@@ -58,7 +61,7 @@ pub(super) fn finished(entry: &Entry) -> NewEvent {
 
 fn subject(request: &Request) -> String {
     let noun = match request.action {
-        Action::Exec { .. } | Action::Configure { .. } | Action::Reboot { .. } => "command",
+        Action::Exec { .. } | Action::Configure { .. } | Action::Reboot { .. } | Action::Upgrade => "command",
         Action::File { .. } => "file",
     };
     format!("{noun} `{}` ({})", shorten(request.action.name().to_owned(), MAX_NAME_BYTES), request.id)

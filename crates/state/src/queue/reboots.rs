@@ -1,5 +1,6 @@
 //! Finds the machines that a reboot has taken down, and keeps the quorum of the control nodes on them.
 
+use super::Action;
 use super::Queue;
 use super::record::{End, Entry, Phase, Target, TargetState};
 use crate::nodes::Nodes;
@@ -52,11 +53,11 @@ impl Queue {
     }
 
     /// Whether a worker has been given new settings, and the outcome is not known yet.
-    pub(crate) fn is_configuring(&self, worker: NodeId) -> bool {
+    pub(crate) fn is_configuring(&self, nodes: &Nodes, worker: NodeId) -> bool {
         let has_started = |entry: &Entry| entry.target(worker).is_some_and(|it| it.state() == TargetState::Started);
-        self.due(worker)
+        self.due(nodes, worker)
             .iter()
-            .any(|entry| entry.request.action.is_maintenance() && !entry.is_reboot() && has_started(entry))
+            .any(|entry| matches!(entry.request.action, Action::Configure { .. }) && has_started(entry))
     }
 
     /// Whether a machine that runs these control nodes must wait until another control node is back.

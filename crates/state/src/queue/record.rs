@@ -26,7 +26,7 @@ pub struct Request {
     /// The selector of a site token. A worker must still match it when its turn comes.
     pub site: Option<String>,
     pub action: Action,
-    /// The file to write, or the command's standard input.
+    /// The file to write, the binary, or the command's standard input.
     pub blob: Option<Blob>,
     /// The maximum number of started targets.
     pub batch: Option<usize>,
@@ -67,6 +67,8 @@ pub enum Action {
         #[serde(default, skip_serializing_if = "is_default")]
         force: bool,
     },
+    /// Replaces the worker's binary by [`Request::blob`].
+    Upgrade,
 }
 
 impl Action {
@@ -77,6 +79,7 @@ impl Action {
             Self::File { write, .. } => &write.name,
             Self::Configure { .. } => "node configure",
             Self::Reboot { .. } => "node reboot",
+            Self::Upgrade => "node upgrade",
         }
     }
 
@@ -88,7 +91,7 @@ impl Action {
 
     /// Whether the action restarts the worker, which no job survives.
     pub const fn is_maintenance(&self) -> bool {
-        matches!(self, Self::Configure { .. } | Self::Reboot { .. })
+        matches!(self, Self::Configure { .. } | Self::Reboot { .. } | Self::Upgrade)
     }
 }
 
@@ -149,15 +152,19 @@ impl Entry {
         matches!(self.request.action, Action::Reboot { .. })
     }
 
+    pub fn is_upgrade(&self) -> bool {
+        self.request.action == Action::Upgrade
+    }
+
     /// Whether more targets have failed than the request tolerates. One that had no effect has done no harm.
     pub(super) fn must_halt(&self) -> bool {
         let failures = self.counts[TargetState::Failed] + self.counts[TargetState::Unknown];
         self.request.max_failures.is_some_and(|max| failures > max) && self.counts.unfinished() > 0
     }
 
-    /// Whether its started jobs are to be stopped. A trial or a reboot cannot be, so it is followed to its end.
-    pub fn must_stop_jobs(&self) -> bool {
-        self.must_stop && !self.request.action.is_maintenance()
+    /// Whether a started job is to be stopped. A trial or a reboot cannot be, so it is followed to its end.
+    pub fn must_stop_job(&self, attempt: &Attempt) -> bool {
+        self.must_stop && (attempt.needs_release || !self.request.action.is_maintenance())
     }
 
     pub(super) fn needed_blob(&self) -> Option<Blob> {
@@ -255,7 +262,7 @@ pub enum End {
     Exited(i32),
     /// The file was written to this path.
     Written(String),
-    /// The summary of a change of settings or a reboot.
+    /// The summary of a change of settings, a reboot or an upgrade.
     Succeeded(String),
     Failed(Failure),
     /// Too many other targets have failed.

@@ -5,6 +5,7 @@ use crate::flows::Flows;
 use crate::flows::options::{Canary, RolloutDefaults, UpgradeOptions, UpgradeTarget};
 use crate::flows::record::Instance;
 use crate::flows::rollout::{Rollout, TargetPlacement};
+use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use longshore_wire::{Code, Failure};
 
@@ -91,7 +92,11 @@ pub(super) fn resolve_canary(
     } else if workers.peek().is_none() {
         let suggestion = flows.nodes().suggest_selector(&canary.to_string());
         format!("the canary `{canary}` matches no task of '{name}'; see `longshore flow show {name}`{suggestion}")
-    } else if is_testable && workers.all(|node| node.is_disconnected()) {
+    } else if is_testable && matching().all(Node::is_below_floor) {
+        format!(
+            "the workers that match the canary `{canary}` of '{name}' must be upgraded first; choose another `--canary`"
+        )
+    } else if is_testable && !workers.any(Node::takes_changes) {
         format!("no worker that matches the canary `{canary}` of '{name}' is connected; choose another `--canary`")
     } else {
         return Ok(is_testable.then(|| canary.clone()));
@@ -107,12 +112,11 @@ pub(crate) fn unused_options(flows: &Flows, before: &Instance, after: &Instance)
     if let Some(rollout) = after.moving_rollout().filter(is_new) {
         let starts_new_process = flows.specs().process_differs(after, after.spec(), rollout.spec());
         unused.push((stored.canary.is_some() && !starts_new_process, "a canary", "a change of placement skips it"));
-        let exception =
-            if flows.level() >= longshore_wire::level::ADOPTION_WAVES && flows.apps.adopts_project(after, rollout.to) {
-                "a new task waits for it only if it adopts a Compose project, and tasks are removed without waiting"
-            } else {
-                "tasks are added and removed without waiting for it"
-            };
+        let exception = if flows.apps.adopts_project(after, rollout.to) {
+            "a new task waits for it only if it adopts a Compose project, and tasks are removed without waiting"
+        } else {
+            "tasks are added and removed without waiting for it"
+        };
         unused.push((after.window.is_some() && !rollout.now, "a maintenance window", exception));
     }
     let unused = unused.into_iter().filter(|(is_stored, ..)| *is_stored);

@@ -16,11 +16,11 @@ use crate::flows::rollout::{
 use crate::flows::tasks::Task;
 use crate::gate::is_up;
 use crate::machine::State;
+use crate::nodes::record::Node;
 use crate::outcome::ApplyContext;
 use crate::placement::UnplacedCause;
 use crate::timers::{Timer, Timers};
 use longshore_wire::deployment::{Phase, WaveWait};
-use longshore_wire::level::GATE;
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::Verdict;
 use longshore_wire::{Failure, NodeId};
@@ -111,7 +111,7 @@ impl PlanBuilder {
     /// Records that a specification has failed or is rolled back, or that neither holds any more.
     pub(super) fn set_warning(&mut self, number: u32, warning: Option<VersionWarning>) -> Result<(), Failure> {
         let spec = self.instance().specification(number).into_owned();
-        if self.state.level() < GATE || spec.warning == warning {
+        if spec.warning == warning {
             return Ok(());
         }
         self.push(Step::DefineSpec(number, Box::new(Specification { warning, ..spec })))
@@ -168,13 +168,13 @@ impl PlanBuilder {
             None => instance.desired_state == DesiredInstanceState::Paused,
         };
         if subject == RolloutSubject::Spec {
-            self.update_switch_policy(timers)?;
+            self.update_switch_policy()?;
         }
         if must_wait || (subject == RolloutSubject::Spec && is_resuming(&self.state, &instance, timers)) {
             return Ok(());
         }
         if subject == RolloutSubject::Spec {
-            self.adopt_unchanged(timers)?;
+            self.adopt_unchanged()?;
         } else if instance.running_secret_rollout().is_some_and(|it| it.rollout.wave == 0 && !it.labels.is_empty()) {
             self.record_lifetime(is_long_running(&self.state.flows, &instance))?;
         }
@@ -182,7 +182,7 @@ impl PlanBuilder {
         let view = RolloutView::new(&state, &instance, subject, rollout);
         let input = view.input(timers);
         if view.waves.is_none() {
-            return self.send_wave(&view, subject, &planner::next_wave(&input, input.tally), timers);
+            return self.send_wave(&view, subject, &planner::next_wave(&input, input.tally));
         }
         let Decision { results, reason, next } = planner::plan(&input);
         let has_failure = results.iter().any(|(_, result)| *result == TurnResult::Failed);
@@ -207,8 +207,8 @@ impl PlanBuilder {
             }
             // Together with the failures of earlier commands, these may halt the wave.
             (Next::Wave(_), RolloutSubject::Secrets) if has_failure => (),
-            (Next::Wave(wave), _) if rollout.is_none() => return self.send_wave(&view, subject, &wave, timers),
-            (Next::Wave(wave), _) => return self.start_wave(&view, subject, &wave, timers),
+            (Next::Wave(wave), _) if rollout.is_none() => return self.send_wave(&view, subject, &wave),
+            (Next::Wave(wave), _) => return self.start_wave(&view, subject, &wave),
             (Next::AwaitPromotion, _) => self.push(Step::AwaitPromotion)?,
             (Next::Fail, RolloutSubject::Spec) => self.fail()?,
             (Next::Complete, RolloutSubject::Spec) => self.complete()?,
@@ -221,8 +221,7 @@ impl PlanBuilder {
 
     fn record(&mut self, subject: RolloutSubject, results: Vec<(NodeId, TurnResult)>) -> Result<(), Failure> {
         let instance = self.instance();
-        let can_recover =
-            self.state.level() >= GATE && subject == RolloutSubject::Spec && instance.active_rollout(subject).is_none();
+        let can_recover = subject == RolloutSubject::Spec && instance.active_rollout(subject).is_none();
         let steps = results.into_iter().map(|(worker, result)| {
             let earlier = self.state.flows.tasks.at(&instance.name, worker).and_then(|task| task.turns.spec?.result);
             let is_relapse = can_recover && result == TurnResult::Failed && earlier == Some(TurnResult::Passed);
@@ -231,18 +230,12 @@ impl PlanBuilder {
         self.push_tasks(steps.collect())
     }
 
-    fn update_switch_policy(&mut self, timers: &mut Timers) -> Result<(), Failure> {
+    fn update_switch_policy(&mut self) -> Result<(), Failure> {
         let (flows, instance) = (&self.state.flows, self.instance());
         let mut steps = Vec::new();
         for (task, node) in flows.placed_tasks(&instance).filter(|(task, _)| switch_policy::is_pending(task)) {
             let switch_policy = switch_policy::current(flows, &instance, task, node);
-            if switch_policy::is_cut_off(flows, task, node, timers)
-                && task.has_secrets_in_transit()
-                && flows.check_runnable(&instance, task.running_spec()).is_ok()
-            {
-                // The new values must not wait for the change's wave, which sends the change again.
-                steps.push((node.id, TaskStep::Deploy(task.running_spec(), SwitchPolicy::default())));
-            } else if switch_policy != task.switch_policy() {
+            if switch_policy != task.switch_policy() {
                 steps.push((node.id, TaskStep::SetSwitchPolicy(switch_policy)));
             }
         }
@@ -250,7 +243,7 @@ impl PlanBuilder {
     }
 
     /// Gives the target's number to the tasks that stay and need no restart. Before the promotion, only to canaries.
-    fn adopt_unchanged(&mut self, timers: &mut Timers) -> Result<(), Failure> {
+    fn adopt_unchanged(&mut self) -> Result<(), Failure> {
         let (state, instance) = (self.state.clone(), self.instance());
         let view =
             RolloutView::new(&state, &instance, RolloutSubject::Spec, instance.active_rollout(RolloutSubject::Spec));
@@ -262,7 +255,7 @@ impl PlanBuilder {
         let (mut renumbered, mut enrolled) = (Vec::new(), Vec::new());
         for (task, node) in state.flows.placed_tasks(&instance) {
             let is_included = if view.canary().is_some() { can_be_canary(node) } else { !leaving.contains(&node.id) };
-            let need = view.need(task, node, timers);
+            let need = view.need(task, node);
             if is_included && matches!(need, Need::Renumber | Need::Verify) {
                 renumbered.push((node.id, TaskStep::Renumber(view.to)));
             }
@@ -274,17 +267,11 @@ impl PlanBuilder {
         self.push_tasks(enrolled)
     }
 
-    fn start_wave(
-        &mut self,
-        view: &RolloutView,
-        subject: RolloutSubject,
-        wave: &Wave,
-        timers: &mut Timers,
-    ) -> Result<(), Failure> {
+    fn start_wave(&mut self, view: &RolloutView, subject: RolloutSubject, wave: &Wave) -> Result<(), Failure> {
         if wave.switch.len() + wave.add.len() + wave.remove.len() > 0 {
             self.push(Step::StartWave(subject))?;
         }
-        self.send_wave(view, subject, wave, timers)?;
+        self.send_wave(view, subject, wave)?;
         let Some(placement) = view.moving_placement() else { return Ok(()) };
         // A removed task leaves room for its replacement, which the placer adds once it has exited.
         self.push(Step::SetLimit(self.state.flows.tasks.assigned(&placement.target).count() + wave.add.len()))?;
@@ -296,13 +283,7 @@ impl PlanBuilder {
     }
 
     /// Sends the target to the tasks that a wave stages or switches.
-    fn send_wave(
-        &mut self,
-        view: &RolloutView,
-        subject: RolloutSubject,
-        wave: &Wave,
-        timers: &mut Timers,
-    ) -> Result<(), Failure> {
+    fn send_wave(&mut self, view: &RolloutView, subject: RolloutSubject, wave: &Wave) -> Result<(), Failure> {
         let (state, instance, to) = (&self.state, self.instance(), view.to);
         let [mut sent, mut restarted, mut enrolled, mut watched] = [const { Vec::new() }; 4];
         let staged = wave.stage.iter().map(|worker| (*worker, true));
@@ -311,7 +292,7 @@ impl PlanBuilder {
             else {
                 continue;
             };
-            let need = view.need(task, node, timers);
+            let need = view.need(task, node);
             let released = switch_policy::released(&state.flows, &instance, task, to);
             let step = match need {
                 _ if subject == RolloutSubject::Secrets && view.holds_values_back(task) => {
@@ -396,7 +377,7 @@ pub(super) fn draft_context(state: &State) -> ApplyContext {
 
 /// A quick test that spares an idle instance a view of its tasks, which the leader would repeat several times a second.
 pub(super) fn has_work(state: &State, instance: &Instance, subject: RolloutSubject) -> bool {
-    let is_connected = |task: &Task| state.nodes().node(task.node).is_some_and(|node| !node.is_disconnected());
+    let takes_changes = |task: &Task| state.nodes().node(task.node).is_some_and(Node::takes_changes);
     let freeze = instance.freeze();
     let is_frozen = |task: &Task| state.nodes().node(task.node).is_some_and(|node| freeze.matches(node));
     let missed = state.flows.catch_ups().missed_rollout(instance, subject).map(|rollout| rollout.revision);
@@ -405,10 +386,10 @@ pub(super) fn has_work(state: &State, instance: &Instance, subject: RolloutSubje
             && task.turn_since(subject, 0).is_some_and(|turn| Some(turn.rollout) == missed && turn.result.is_none())
     };
     let is_behind = |task: &Task| match subject {
-        _ if has_open_turn(task) && is_connected(task) => true,
+        _ if has_open_turn(task) && takes_changes(task) => true,
         RolloutSubject::Spec if switch_policy::is_pending(task) || has_recovered(state, instance, task) => true,
-        RolloutSubject::Spec => task.spec() != instance.spec() && is_connected(task) && !is_frozen(task),
-        RolloutSubject::Secrets => task.secrets.has_previous() && is_connected(task),
+        RolloutSubject::Spec => task.spec() != instance.spec() && takes_changes(task) && !is_frozen(task),
+        RolloutSubject::Secrets => task.secrets.has_previous() && takes_changes(task),
     };
     instance.active_rollout(subject).is_some() || state.flows.tasks.of_instance(&instance.name).any(is_behind)
 }
@@ -435,8 +416,7 @@ fn is_prepared_after_failure(state: &State, instance: &Instance, task: &Task) ->
     // `task restart` also stages a change again that has run and failed.
     let was_restarted =
         task.turns.spec.zip(task.deployment.as_ref()).is_some_and(|(turn, it)| it.restart_revision > turn.rollout);
-    state.level() >= GATE
-        && catch_up_result(state, instance, task) == Some(TurnResult::Failed)
+    catch_up_result(state, instance, task) == Some(TurnResult::Failed)
         && task.spec() == instance.spec()
         && instance.unfinished_rollout().is_none_or(|rollout| !rollout.is_retry)
         && task.is_staged()
@@ -459,7 +439,7 @@ fn is_resuming(state: &State, instance: &Instance, timers: &mut Timers) -> bool 
     };
     let is_starting = state.flows.placed_tasks(instance).any(|(task, node)| {
         task.turns.spec.is_none()
-            && !node.is_disconnected()
+            && node.takes_changes()
             && !is_up(task)
             && state.flows.verdicts().of(task) == Verdict::Pending
     });

@@ -18,7 +18,7 @@ use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::nodes::selector::Selector;
 use longshore_wire::deployment::Phase;
-use longshore_wire::level::{GATE, SAFE_DEFAULTS};
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::{Lifetime, Verdict};
 use longshore_wire::{Code, Failure, NodeId};
@@ -189,7 +189,7 @@ pub(super) fn canary_problem(flows: &Flows, instance: &Instance, rollout: &Rollo
         let doubt = match &failure {
             Some(failure) if !was_failing => return Some(describe(failure)),
             Some(failure) => Some(failure.as_str()),
-            None if node.is_disconnected() && !task.is_done() => Some("is out of contact"),
+            None if !node.takes_changes() && !task.is_done() => Some("is out of contact"),
             None => (!is_ready).then_some("has not proved to be healthy"),
         };
         lack_of_proof = lack_of_proof.and(doubt.map(describe));
@@ -306,7 +306,7 @@ fn purpose(flows: &Flows, instance: &Instance, to: u32, change: &Change) -> Opti
     let retries_tasks = flows.placed_tasks(instance).any(|(task, node)| is_retried(task) && !freeze.matches(node));
     let has_stragglers = || {
         flows.catch_ups().is_halted(instance)
-            || flows.catch_ups().stragglers(instance).any(|(_, node)| !node.is_disconnected())
+            || flows.catch_ups().stragglers(instance).any(|(_, node)| node.takes_changes())
     };
     match instance.unfinished_rollout() {
         _ if to != instance.spec() => Some(Purpose::Change),
@@ -368,9 +368,7 @@ fn with_protections(flows: &Flows, instance: &Instance, to: u32, change: &Change
             spec.auto_rollback = auto_rollback;
         }
     }
-    if flows.level() >= GATE
-        && (change.overrides.now || flows.specs().work_differs(instance, &instance.base_spec(), &spec))
-    {
+    if change.overrides.now || flows.specs().work_differs(instance, &instance.base_spec(), &spec) {
         spec.outside_plan = flows.catch_ups().frozen_workers(instance);
     }
     if to != instance.spec() {

@@ -6,8 +6,8 @@
 //!                └──────────────────────┴────────────┴──────▶ failed
 //! ```
 //!
-//! Preparing, switching and verifying are *active*, and have deadlines. A task on a disconnected worker is skipped,
-//! and continues from where it is when the worker returns. The worker judges the process (`longshore_wire::verdict`);
+//! Preparing, switching and verifying are *active*, and have deadlines. A task whose worker is disconnected or
+//! below the floor is skipped, and continues from where it is later. The worker judges the process (`longshore_wire::verdict`);
 //! the leader adds only that a task is overdue, or that its worker is lost.
 
 use crate::flows::Flows;
@@ -19,7 +19,6 @@ use crate::nodes::record::Node;
 use crate::timers::{Timer, Timers};
 use longshore_wire::app::Flow;
 use longshore_wire::deployment::{Change, PROGRESS_INTERVAL_MS, Phase};
-use longshore_wire::level::PLANNED_ROLLOUTS;
 use longshore_wire::task::{NodeState, TaskState};
 use longshore_wire::verdict::Verdict;
 
@@ -31,8 +30,6 @@ const UNPACK_MS_PER_MIB: u64 = 1000;
 const INDEX_MS_PER_GIB: u64 = 100_000;
 /// The extra time for a pull that has begun. The engine reports every 512 KiB, which takes this long at 10 kbit/s.
 const PULL_STEP_MS: u64 = 420_000;
-/// The extra time for a pull on a worker of 0.5.0, which reports no progress.
-const UNREPORTED_PULL_MS: u64 = 24 * 3_600_000;
 
 /// A reason continues a sentence that starts with the task's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +53,7 @@ pub enum Stage {
 pub enum Skip {
     /// The rollout does not concern the task.
     Unaffected,
-    /// Its worker is disconnected, and had not switched.
+    /// Its worker is disconnected or below the floor, and had not switched.
     Offline,
     /// Its worker has disconnected after it stopped the old process.
     Lost { is_overdue: bool },
@@ -100,13 +97,11 @@ impl Attempt<'_> {
             }
             Some((Phase::AfterRun, _)) => Stage::Passed,
             Some((Phase::Switching, _)) => self.until_deadline(Stage::Switching, timers),
-            _ if self.node.is_disconnected() && task.is_adopting() => self.until_deadline(Stage::Switching, timers),
-            _ if self.node.is_disconnected() => Stage::Skipped(Skip::Offline),
+            _ if !self.node.takes_changes() && task.is_adopting() => self.until_deadline(Stage::Switching, timers),
+            _ if !self.node.takes_changes() => Stage::Skipped(Skip::Offline),
             Some((Phase::Downloading | Phase::Preparing, change)) => self.preparing(change, timers),
             Some((Phase::Staged, _)) if task.has_current_switch_policy() => Stage::Staged,
             Some((Phase::Due, _)) if task.has_current_switch_policy() && task.waits_for_wave() => Stage::Staged,
-            // A worker before 0.5.0 cannot stage, so a change that waits for its wave is not sent to it.
-            None if task.waits_for_wave() && !self.flows.nodes().can_stage(task.node) => Stage::Staged,
             // The worker has yet to acknowledge what it was sent.
             _ => self.until_deadline(Stage::Preparing, timers),
         };
@@ -117,7 +112,7 @@ impl Attempt<'_> {
     pub(super) fn secrets_stage(&self, timers: &mut Timers) -> Stage {
         let task = self.task;
         let stage = match task.deployment_status().and_then(|reported| reported.secrets_change.as_ref()) {
-            _ if self.node.is_disconnected() => Stage::Skipped(Skip::Offline),
+            _ if !self.node.takes_changes() => Stage::Skipped(Skip::Offline),
             _ if task.current_status().is_none() => self.until_deadline(Stage::Preparing, timers),
             Some(Change { phase: Phase::AfterRun, .. }) => Stage::Passed,
             Some(Change { phase: Phase::PrepareFailed, reason, .. }) => {
@@ -174,14 +169,8 @@ impl Attempt<'_> {
     }
 
     fn extra_preparation_ms(&self, change: &Change) -> Option<u64> {
-        let (app, flow) = self.flow()?;
-        let pull_ms = if change.pull_progress > 0 {
-            PULL_STEP_MS
-        } else if flow.settings.image.is_some() && self.node.supported_level() < PLANNED_ROLLOUTS {
-            UNREPORTED_PULL_MS
-        } else {
-            0
-        };
+        let (app, _) = self.flow()?;
+        let pull_ms = if change.pull_progress > 0 { PULL_STEP_MS } else { 0 };
         Some(unpack_time_ms(app.size) + pull_ms)
     }
 

@@ -14,20 +14,7 @@ use crate::flows::record::Instance;
 use crate::flows::rollout::{Rollout, RolloutSubject};
 use crate::flows::tasks::Task;
 use crate::nodes::record::Node;
-use crate::timers::{Timer, Timers};
 use longshore_wire::deployment::{Phase, Trial, WaveWait};
-
-/// A worker's report has been committed by this time after it has connected.
-const FIRST_REPORT_MS: u64 = 10_000;
-
-/// Whether a connected worker gets no command at all for its task, because it is older than 0.5.0, and would carry out
-/// the staged change at once.
-pub(super) fn is_cut_off(flows: &Flows, task: &Task, node: &Node, timers: &mut Timers) -> bool {
-    task.is_staged()
-        && !flows.nodes().can_stage(node.id)
-        && !node.is_disconnected()
-        && timers.poll(Timer::Connected(node.id)) >= FIRST_REPORT_MS
-}
 
 /// Whether a task has been sent a change for which its process has not been stopped.
 pub(super) fn is_pending(task: &Task) -> bool {
@@ -77,10 +64,8 @@ pub(super) fn staged(flows: &Flows, instance: &Instance, task: &Task, to: u32) -
 pub(super) fn current(flows: &Flows, instance: &Instance, task: &Task, node: &Node) -> SwitchPolicy {
     let (to, last) = (task.spec(), task.switch_policy());
     let has_window_closed = last.uses_window && task.phase() == Some(Phase::Staged) && task.has_current_switch_policy();
-    let is_in_wave = last.wave_wait == WaveWait::Never
-        && !node.is_disconnected()
-        && !has_window_closed
-        && !task.has_failed_adoption();
+    let is_in_wave =
+        last.wave_wait == WaveWait::Never && node.takes_changes() && !has_window_closed && !task.has_failed_adoption();
     let has_turn =
         rollout_to(instance, to).is_some_and(|it| task.turn_since(RolloutSubject::Spec, it.revision).is_some());
     let catches_up = || {
@@ -89,7 +74,7 @@ pub(super) fn current(flows: &Flows, instance: &Instance, task: &Task, node: &No
     };
     let is_target =
         (has_turn || catches_up()) && !instance.freeze().matches(node) && !flows.catch_ups().is_kept(instance, task);
-    if !is_target && (flows.nodes().can_stage(node.id) || !is_in_wave) {
+    if !is_target {
         SwitchPolicy { wave_wait: WaveWait::Always, ..last }
     } else if is_in_wave {
         let switch_policy = released(flows, instance, task, to);

@@ -132,7 +132,7 @@ impl<'a> RolloutView<'a> {
         let returning = gate.awaited_machines(&instance.name).filter_map(|node| Some((node.id, site(node)?))).collect();
         let mut member = |(task, node): (&'a Task, &'a Node)| {
             let stage = self.stage(task, node, downloaded_bytes, timers);
-            let position = self.position(task, node, self.need(task, node, timers), &stage);
+            let position = self.position(task, node, self.need(task, node), &stage);
             let availability = match stage {
                 // The change may be what has taken its worker down.
                 Stage::Skipped(Skip::Lost { .. }) => {
@@ -168,9 +168,9 @@ impl<'a> RolloutView<'a> {
         }
     }
 
-    pub(super) fn need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
+    pub(super) fn need(&self, task: &Task, node: &Node) -> Need {
         match self.subject {
-            RolloutSubject::Spec => self.spec_need(task, node, timers),
+            RolloutSubject::Spec => self.spec_need(task, node),
             RolloutSubject::Secrets => self.secrets_need(task, node),
         }
     }
@@ -178,9 +178,9 @@ impl<'a> RolloutView<'a> {
     /// `downloaded_bytes` is that of [`Attempt`].
     pub(super) fn stage(&self, task: &Task, node: &Node, downloaded_bytes: u64, timers: &mut Timers) -> Stage {
         let turn = self.turn(task);
-        match (self.need(task, node, timers), turn.and_then(|turn| turn.result)) {
+        match (self.need(task, node), turn.and_then(|turn| turn.result)) {
             (Need::Nothing | Need::Renumber | Need::Verify, _) => return Stage::Skipped(Skip::Unaffected),
-            (Need::Change | Need::Restart, _) if node.is_disconnected() => return Stage::Skipped(Skip::Offline),
+            (Need::Change | Need::Restart, _) if !node.takes_changes() => return Stage::Skipped(Skip::Offline),
             (Need::Change | Need::Restart | Need::Unstage, _) => return Stage::Waiting,
             (Need::Sent, Some(result)) => return counted_stage(result),
             (Need::Sent, None) => (),
@@ -316,9 +316,7 @@ impl<'a> RolloutView<'a> {
         let revision = self.waves?.revision;
         let turn = task.turn_since(self.subject, revision).filter(|turn| turn.rollout == revision)?;
         // A task that can start a change on which it has failed, for example with a new label, catches up anew.
-        let is_prepared = task.is_staged()
-            && (matches!(task.phase(), Some(Phase::Staged | Phase::Due))
-                || !self.state.flows.nodes().can_stage(task.node));
+        let is_prepared = task.is_staged() && matches!(task.phase(), Some(Phase::Staged | Phase::Due));
         if self.subject == RolloutSubject::Spec && self.rollout.is_none() && turn.result.is_some() && is_prepared {
             return None;
         }

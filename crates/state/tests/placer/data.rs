@@ -166,25 +166,6 @@ fn stopped_instance_is_pinned_where_it_ran_after_snapshot() {
 }
 
 #[test]
-fn outdated_worker_is_skipped_or_reported_as_needing_upgrade() {
-    let mut fixture = Fixture::new("pinned");
-    fixture.run(Command::SetWorkerLevel { node: id(0), boot: RequestId::default(), level: 2 });
-    fixture.run(start("db", "one", ""));
-    assert_eq!(fixture.tasks(), ["db@w1"]);
-    commit(&mut fixture.state, start("everywhere", "all", "")).unwrap();
-    for command in fixture.placer.plan(&fixture.state) {
-        commit(&mut fixture.state, command).unwrap();
-    }
-    let view = fixture.state.flows().task_views().of(
-        fixture.state.flows().tasks().on(id(0)).next().unwrap(),
-        Some(NodeState::Ready),
-        0,
-    );
-    assert_eq!(view.state.to_string(), "pending");
-    assert!(view.reason.unwrap().starts_with("upgrade this worker"));
-}
-
-#[test]
 fn instance_that_becomes_pinned_waits_for_its_data() {
     let mut fixture = Fixture::new("keep");
     fixture.run(start("db", "one", ""));
@@ -207,21 +188,19 @@ fn instance_that_becomes_pinned_waits_for_its_data() {
 
 #[test]
 fn data_is_deleted_only_after_a_purge_and_never_after_a_restore() {
-    let due = |state: &State| {
-        (state.flows().removals().of_app("app")[0].action, state.flows().removals().may_delete_data("app"))
-    };
+    let due = |state: &State| state.flows().removals().of_app("app")[0].action;
     let mut fixture = Fixture::new("keep");
     fixture.run(Command::RemoveApp { app: "app".into() });
     fixture.reload();
-    assert_eq!(due(&fixture.state), (SetAside, false));
+    assert_eq!(due(&fixture.state), SetAside);
     let removed = fixture.state.clone();
     fixture.run(Command::PurgeApp { app: "app".into() });
-    assert_eq!(due(&fixture.state), (Purge, true));
+    assert_eq!(due(&fixture.state), Purge);
     for mut state in [removed, fixture.state.clone()] {
         state.restore(state.applied() + 1, None, NodeId::from_u128(99), 1);
-        assert_eq!(due(&state), (SetAside, false));
+        assert_eq!(due(&state), SetAside);
     }
     fixture.deploy("keep");
-    assert_eq!(due(&fixture.state), (Purge, false), "a worker of 0.1.0 would delete the new data too");
+    assert_eq!(due(&fixture.state), Purge);
     assert!(fixture.state.flows().removals().of_app("app")[0].redeployed);
 }

@@ -1,30 +1,22 @@
 //! Tests of what the cluster makes of task reports: blocked tasks, lost events, and the events about exits.
 
-use super::{EPOCH, cluster, commit, connected, id, start};
+use super::{EPOCH, cluster_at_level, commit, connected, id, start};
 use longshore_state::placement::Placer;
 use longshore_state::reconcile::{Reconciliation, Step};
 use longshore_state::{
-    Command, ControlNode, DesiredInstanceState, LEVEL, Proposal, State, Task, UpgradeOptions, UpgradeTarget, snapshot,
+    Command, DesiredInstanceState, LEVEL, Proposal, State, Task, UpgradeOptions, UpgradeTarget, snapshot,
 };
+use longshore_wire::RequestId;
 use longshore_wire::level::SITE_TOKENS;
 use longshore_wire::task::{NodeState, TaskStatus};
 use longshore_wire::worker::Report;
-use longshore_wire::{NodeId, RequestId};
 use serde_json::{Value, json};
 
 const MINUTE_MS: u64 = 60_000;
 
 /// A cluster at feature level `level`, with a running task of the instance `i` on each worker.
 fn running(workers: usize, level: u32) -> State {
-    let mut state = cluster(workers);
-    let boot = RequestId::default();
-    let node = NodeId::from_u128(1);
-    let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "2".into(), level };
-    commit(&mut state, Command::RegisterControl(control)).unwrap();
-    commit(&mut state, Command::SetLevel { level }).unwrap();
-    for worker in 0..workers {
-        commit(&mut state, Command::SetWorkerLevel { node: id(worker), boot, level }).unwrap();
-    }
+    let mut state = cluster_at_level(workers, level);
     commit(&mut state, start("i", "all", "")).unwrap();
     for command in Placer::default().plan(&state) {
         commit(&mut state, command).unwrap();

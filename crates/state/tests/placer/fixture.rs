@@ -1,6 +1,6 @@
 //! A small cluster in which the placer and the workers react to each command.
 
-use super::{EPOCH, cluster, commit, connected, id};
+use super::{EPOCH, cluster_at_level, commit, connected, id};
 use longshore_state::placement::{Placer, Unplaced};
 use longshore_state::{Command, ControlNode, Deadlines, DesiredInstanceState, LEVEL, RolloutState, State, snapshot};
 use longshore_wire::deployment::MIN_READY_TIME_MS;
@@ -24,16 +24,16 @@ impl Fixture {
 
     /// Like [`Fixture::new`], but raises the feature level only to `cluster_level`. All nodes support the current one.
     pub(super) fn at_level(policy: &str, cluster_level: u32) -> Self {
-        let mut fixture = Self { state: cluster(3), placer: Placer::default(), reported_state: TaskState::Running };
+        let mut fixture = Self {
+            state: cluster_at_level(3, cluster_level),
+            placer: Placer::default(),
+            reported_state: TaskState::Running,
+        };
         let node = NodeId::from_u128(1);
         let boot = RequestId::default();
         let level = LEVEL;
         let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "2".into(), level };
         fixture.run(Command::RegisterControl(control));
-        fixture.run(Command::SetLevel { level: cluster_level });
-        for worker in 0..3 {
-            fixture.run(Command::SetWorkerLevel { node: id(worker), boot, level });
-        }
         fixture.deploy(policy);
         fixture
     }

@@ -105,7 +105,7 @@ fn wait_during_new_settings(task_state: &str) -> WaitReason {
     let request = json!({"id": RequestId::from_u128(7), "who": "socket", "action": action, "ttl_ms": 60_000});
     let request = serde_json::from_value(request).unwrap();
     commit(state, Command::Queue(QueueCommand::Add { request, workers: vec![id(1)] })).unwrap();
-    let job = Job { seq: state.queue().due(id(1))[0].seq, worker: id(1), id: RequestId::from_u128(8) };
+    let job = Job { seq: state.queue().due(state.nodes(), id(1))[0].seq, worker: id(1), id: RequestId::from_u128(8) };
     let (boot, (owner, epoch)) = (RequestId::default(), state.nodes().owner_of(id(1)).unwrap());
     let start = QueueCommand::Start { job, boot, owner, epoch, needs_release: false, machine: None, clearance: None };
     commit(state, Command::Queue(start)).unwrap();

@@ -27,7 +27,8 @@ mod tokens;
 mod topics;
 mod vacancies;
 
-use longshore_state::{Command, ControlNode, InstanceSpec, Outcome, Proposal, State, WorkerNode};
+use longshore_state::{Command, ControlNode, InstanceSpec, LEVEL, Outcome, Proposal, State, WorkerNode};
+use longshore_wire::level::FIRST;
 use longshore_wire::resources::Resources;
 use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId};
@@ -49,19 +50,35 @@ fn commit(state: &mut State, command: Command) -> Outcome {
 fn commit_at(state: &mut State, command: Command, now_ms: u64) -> Outcome {
     let command = state.rollouts().plan(command)?;
     let since = state.applied();
-    let proposal = Proposal { request_id: RequestId::from_u128(since.into()), since, now_ms, command };
-    state.apply(since + 1, &[proposal]).remove(0)
+    // A control node records a new worker's level before it accepts the worker.
+    let level = match &command {
+        Command::RegisterWorker(it) if state.nodes().node(it.node).is_none() => {
+            Some(Command::SetWorkerLevel { node: it.node, boot: it.boot, level: LEVEL })
+        }
+        _ => None,
+    };
+    let proposals = std::iter::once(command).chain(level).zip(0..).map(|(command, number)| Proposal {
+        request_id: RequestId::from_u128(u128::from(since) | number << 64),
+        since,
+        now_ms,
+        command,
+    });
+    state.apply(since + 1, &Vec::from_iter(proposals)).remove(0)
 }
 
 /// A cluster with connected workers in 100 racks, and two versions of the app `app`.
 fn cluster(workers: usize) -> State {
+    cluster_at_level(workers, LEVEL)
+}
+
+fn cluster_at_level(workers: usize, level: u32) -> State {
     let mut state = State::default();
     let node = NodeId::from_u128(1);
     let name = "c".to_owned();
     let init = Command::InitCluster { cluster_id: ClusterId::default(), name: name.clone(), verifiers: vec![] };
-    let control =
-        ControlNode { node, name, boot: RequestId::default(), addresses: vec![], release: "1".into(), level: 1 };
+    let control = ControlNode { node, name, boot: RequestId::default(), addresses: vec![], release: "1".into(), level };
     let mut commands = vec![init, Command::RegisterControl(control), Command::SetRing { owners: vec![node] }];
+    commands.extend((level > FIRST).then_some(Command::SetLevel { level }));
     commands.push(Command::SetWorkerLimit { workers: Some(20_000) });
     for digest in [Digest([1; 32]), Digest([2; 32])] {
         let flows = json!({"main": {"entry": ["./run"], "args": {}}});

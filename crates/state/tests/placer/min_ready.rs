@@ -1,9 +1,8 @@
 //! The rollout option `min_ready`: which value a task gets, its feature level, and older workers.
 
 use super::fixture::Fixture;
-use super::{commit, id, start};
+use super::{commit, start};
 use longshore_state::{Command, InstanceSpec, RolloutDefaults, Task, Update, UpgradeOptions, UpgradeTarget};
-use longshore_wire::RequestId;
 use longshore_wire::level::{MIN_READY, PLANNED_ROLLOUTS};
 
 fn stored(min_ready_ms: u64) -> RolloutDefaults {
@@ -77,18 +76,4 @@ fn only_commands_with_min_ready_need_its_feature_level() {
     assert!(
         !serde_json::to_string(&(UpgradeOptions::default(), RolloutDefaults::default())).unwrap().contains("min_ready")
     );
-}
-
-#[test]
-fn plan_names_the_older_workers_that_ignore_min_ready() {
-    let mut fixture = fixture();
-    let warnings =
-        |fixture: &Fixture, command| fixture.state.plan_change(&command, 0).unwrap().1[0].warnings.join("\n");
-    assert!(!warnings(&fixture, upgrade(Some(0))).contains("min_ready"));
-    fixture.run(Command::SetWorkerLevel { node: id(0), boot: RequestId::default(), level: PLANNED_ROLLOUTS });
-    let unchanged = Command::Update(Box::new(Update { instance: "a".into(), ..Update::default() }));
-    for command in [upgrade(Some(0)), store(0), unchanged] {
-        assert!(warnings(&fixture, command).contains("keep 10 s: w0"));
-    }
-    assert!(!warnings(&fixture, upgrade(None)).contains("min_ready"));
 }

@@ -4,12 +4,9 @@
 use super::{EPOCH, cluster, commit, connected, id, register, start};
 use longshore_state::placement::Placer;
 use longshore_state::{
-    Command, ControlNode, Deadlines, DesiredInstanceState, InstanceSpec, RolloutState, State, Update, UpgradeOptions,
-    UpgradeTarget,
+    Command, Deadlines, DesiredInstanceState, InstanceSpec, RolloutState, State, Update, UpgradeOptions, UpgradeTarget,
 };
-use longshore_wire::level::SHORT_LEASES;
 use longshore_wire::task::{DesiredNodeState, NodeState, TaskState, TaskStatus};
-use longshore_wire::{NodeId, RequestId};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
@@ -78,7 +75,7 @@ impl Simulation {
                     DesiredInstanceState::Stopped,
                 ][random % 4];
                 self.commit(Command::SetInstance { instance, desired });
-                self.commit(self.start(name, on, random));
+                self.commit(Self::start(name, on, random));
             }
             5 => self.commit(Command::Upgrade {
                 instance,
@@ -113,12 +110,9 @@ impl Simulation {
     }
 
     /// Picks a random lease length, so that a restarted instance can differ from the tasks that it waits for.
-    fn start(&self, name: &str, on: &str, random: usize) -> Command {
+    fn start(name: &str, on: &str, random: usize) -> Command {
         let Command::StartInstance(spec) = start(name, on, "") else { unreachable!() };
-        let mut millis = [None, Some(6000_u64), Some(5000), Some(18_000), None][random % 5];
-        if self.state.level() < SHORT_LEASES {
-            millis = None;
-        }
+        let millis = [None, Some(6000_u64), Some(5000), Some(18_000), None][random % 5];
         let lease = millis.map(|millis| millis.try_into().unwrap());
         Command::StartInstance(InstanceSpec { lease, ..spec })
     }
@@ -150,29 +144,11 @@ impl Simulation {
         }
     }
 
-    fn register(&mut self, worker: usize) {
-        self.commit(register(worker));
-        self.commit(Command::SetWorkerLevel { node: id(worker), boot: RequestId::default(), level: SHORT_LEASES });
-    }
-
-    /// Raises the cluster and all workers to the feature level `SHORT_LEASES`.
-    fn raise_level(&mut self) {
-        let node = NodeId::from_u128(1);
-        let boot = RequestId::default();
-        let level = SHORT_LEASES;
-        let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "1".into(), level };
-        self.commit(Command::RegisterControl(control));
-        commit(&mut self.state, Command::SetLevel { level }).unwrap();
-        for worker in 0..WORKER_COUNT {
-            self.commit(Command::SetWorkerLevel { node: id(worker), boot, level });
-        }
-    }
-
     /// Commits the state in which the owner would see the worker, or registers the worker again if it was removed.
     fn connect(&mut self, worker: usize) {
         let state = match self.state.nodes().node(id(worker)).map(|node| node.desired_state) {
             _ if self.partitioned[worker] => NodeState::NotConnected,
-            None => return self.register(worker),
+            None => return self.commit(register(worker)),
             Some(DesiredNodeState::Ready) => NodeState::Ready,
             Some(DesiredNodeState::Standby) => NodeState::Standby,
             Some(DesiredNodeState::Drained) => NodeState::Stopping,
@@ -308,12 +284,8 @@ proptest! {
     #[test]
     fn exclusive_work_never_runs_twice(schedule in prop::collection::vec((0..54_u8, 0..6720_usize), 600)) {
         let mut sim = Simulation { state: cluster(WORKER_COUNT), ..Simulation::default() };
-        // Below that level, all leases have the default length, and reports are committed in full.
-        if schedule[0].1 % 4 > 0 {
-            sim.raise_level();
-        }
         for ((name, on), (_, random)) in FLOWS.iter().zip(&schedule[1..]) {
-            sim.commit(sim.start(name, on, *random));
+            sim.commit(Simulation::start(name, on, *random));
         }
         for (action, random) in schedule {
             sim.act(action, random);
@@ -340,7 +312,6 @@ proptest! {
     #[test]
     fn updates_and_rollbacks_never_run_work_twice(schedule in prop::collection::vec((0..56_u8, 0..6720_usize), 600)) {
         let mut sim = Simulation { state: cluster(WORKER_COUNT), ..Simulation::default() };
-        sim.raise_level();
         for (name, on) in FLOWS {
             sim.commit(start(name, on, ""));
         }

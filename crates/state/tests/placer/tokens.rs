@@ -2,8 +2,9 @@
 
 use super::fixture::Fixture;
 use super::identity::verifier;
-use super::{cluster, commit};
+use super::{cluster_at_level, commit};
 use longshore_state::{Command, JoinGrant, Maker, Scope, State, Token};
+use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::{Code, Digest, NodeId};
 
 fn token(name: &str) -> Token {
@@ -80,7 +81,7 @@ fn used_up_tokens_are_pruned_and_valid_ones_exceed_the_old_limit() {
 
 #[test]
 fn old_log_keeps_its_expired_tokens_and_its_limit() {
-    let mut state = cluster(0);
+    let mut state = cluster_at_level(0, SAFE_CHANGES);
     for number in 0..1024 {
         create(&mut state, Token { expires_ms: Some(0), ..token(&format!("t{number}")) }).unwrap();
     }

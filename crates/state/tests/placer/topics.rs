@@ -2,11 +2,10 @@
 
 use super::{EPOCH, cluster, commit, id, start};
 use longshore_state::placement::Placer;
-use longshore_state::{Command, ControlNode, InstanceSpec, LEVEL, State, TopicCommand, UpgradeOptions, UpgradeTarget};
-use longshore_wire::level::DURABLE_WORKERS;
+use longshore_state::{Command, InstanceSpec, State, TopicCommand, UpgradeOptions, UpgradeTarget};
+use longshore_wire::level::FLOOR;
 use longshore_wire::rights::TopicRight;
-use longshore_wire::task::NodeState;
-use longshore_wire::{Digest, NodeId, RequestId};
+use longshore_wire::{Digest, RequestId};
 use serde_json::json;
 
 /// The command that installs a version of `app` whose `main` flow declares `topic`.
@@ -31,25 +30,16 @@ pub(super) fn run(state: &mut State, command: Command) {
     }
 }
 
-/// A cluster in which worker 0 supports topics and worker 1 does not. The newest app version declares topic `a`.
+/// A cluster in which worker 1 is below the floor. The newest app version declares topic `a`.
 pub(super) fn mixed_cluster() -> State {
     let mut state = cluster(2);
-    let node = NodeId::from_u128(1);
-    let boot = RequestId::default();
-    let level = LEVEL;
-    let control = ControlNode { node, name: "c".into(), boot, addresses: vec![], release: "2".into(), level };
-    run(&mut state, Command::RegisterControl(control));
-    run(&mut state, Command::SetLevel { level: DURABLE_WORKERS });
-    assert!(state.check_command(&deploy("a")).is_err());
-    run(&mut state, Command::SetLevel { level });
-    run(&mut state, Command::SetWorkerLevel { node: id(0), boot, level });
-    run(&mut state, Command::SetWorkerLevel { node: id(1), boot, level: DURABLE_WORKERS });
+    run(&mut state, Command::SetWorkerLevel { node: id(1), boot: RequestId::default(), level: FLOOR - 1 });
     run(&mut state, deploy("a"));
     state
 }
 
 #[test]
-fn outdated_worker_does_not_run_flow_with_topics() {
+fn worker_below_the_floor_gets_no_partition() {
     let mut state = mixed_cluster();
     run(&mut state, Command::Topic(TopicCommand::Create { topic: "a".into(), partitions: Some(6), keep: None }));
     let spec = InstanceSpec { instance: "i".into(), app: "app".into(), flow: "main".into(), ..InstanceSpec::default() };
@@ -58,11 +48,6 @@ fn outdated_worker_does_not_run_flow_with_topics() {
         Vec::from_iter(state.flows().tasks().iter().map(|task| (task.node, task.partitions.len()))),
         [(id(0), 6)]
     );
-
-    run(&mut state, start("everywhere", "all", ""));
-    let view =
-        state.flows().task_views().of(state.flows().tasks().on(id(1)).next().unwrap(), Some(NodeState::Ready), 0);
-    assert!(view.reason.unwrap().starts_with("upgrade this worker"));
 }
 
 #[test]

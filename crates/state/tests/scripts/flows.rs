@@ -219,7 +219,6 @@ impl Runner {
                 }
                 Command::EndLeaseWait => "the old leases have expired".to_owned(),
                 Command::Planned { .. } => "next steps".to_owned(),
-                Command::EndWave(_) => "end wave".to_owned(),
                 other => panic!("{other:?}"),
             };
             self.print(&text);

@@ -4,10 +4,26 @@
 //! `KEY?=VALUE`. The operations are `KEY:=VALUE[@LEASE]` (put), `-KEY` (delete) and `KEY` (get). `else` starts the
 //! other branch.
 
-use super::{Line, Runner, show_entry};
-use longshore_wire::kv::{Compare, Condition, KvReply, Txn, TxnOp, TxnReply};
+use super::{Line, Runner};
+use longshore_wire::kv::{Compare, Condition, KvEntry, KvReply, Txn, TxnOp, TxnReply};
 
 impl Runner {
+    /// Prints a key's entry in the key-value store, or `absent`.
+    pub(super) fn get(&mut self, key: &str) {
+        let text = self.state.kv_get(key).as_ref().map_or_else(|| "absent".to_owned(), show_entry);
+        self.print(&text);
+    }
+
+    /// `list PREFIX [after=KEY] [limit=N]`
+    pub(super) fn list(&mut self, line: &Line) {
+        let limit = u32::try_from(line.number("limit", 1000)).unwrap();
+        let (entries, more) = self.state.kv_list(line.word(1), line.options.get("after").map(String::as_str), limit);
+        for entry in &entries {
+            self.print(&show_entry(entry));
+        }
+        self.print(if more { "more follow" } else { "end" });
+    }
+
     /// `watch AFTER [prefix=P]`: prints the changes after a revision.
     pub(super) fn watch(&mut self, line: &Line) {
         let changes = self.state.kv_changes(line.word(1).parse().unwrap());
@@ -91,4 +107,11 @@ pub(super) fn show_txn(reply: &TxnReply) -> String {
     let unmet = reply.unmet.as_ref().map(|reason| format!(" but {reason}")).unwrap_or_default();
     let results: String = reply.results.iter().map(|result| format!("\n  {}", show_reply(result))).collect();
     format!("done at revision {}{unmet}{results}", reply.revision)
+}
+
+/// Formats a key-value entry as script output.
+fn show_entry(entry: &KvEntry) -> String {
+    let value = String::from_utf8_lossy(&entry.value);
+    let lease = entry.lease.map(|lease| format!(" lease {lease}")).unwrap_or_default();
+    format!("{} = '{value}' revision {} created {}{lease}", entry.key, entry.revision, entry.created_revision)
 }

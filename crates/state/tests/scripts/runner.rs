@@ -5,12 +5,12 @@
 //! log index.
 
 use longshore_state::{
-    CloneAlarm, Command, ControlNode, Deadlines, Holder, InstanceSpec, JoinGrant, Proposal, Scope, State, Token,
+    CloneAlarm, Command, ControlNode, Deadlines, Holder, InstanceSpec, JoinGrant, LEVEL, Proposal, Scope, State, Token,
     WorkerNode, placement, snapshot,
 };
 use longshore_wire::app::{Flow, MANIFEST_FORMAT, Manifest};
 use longshore_wire::credential::Verifier;
-use longshore_wire::kv::{Condition, KvEntry, KvRequest};
+use longshore_wire::kv::{Condition, KvRequest};
 use longshore_wire::settings::TaskSettings;
 use longshore_wire::task::{NodeState, TaskState, TaskStatus};
 use longshore_wire::{ClusterId, Digest, Epoch, NodeId, RequestId, Role};
@@ -177,7 +177,18 @@ impl Runner {
     /// Applies a proposal as the next log entry, prints its outcome, and saves it for `retry`.
     fn propose(&mut self, proposal: Proposal) {
         self.index += 1;
-        let outcome = self.state.apply(self.index, std::slice::from_ref(&proposal)).remove(0);
+        // As on a real control node, the cluster starts at the current level, and a worker's level is recorded at once.
+        let level = match &proposal.command {
+            Command::RegisterControl(it) if it.level == LEVEL && self.state.level() < LEVEL => {
+                Some(Command::SetLevel { level: LEVEL })
+            }
+            Command::RegisterWorker(it) => Some(Command::SetWorkerLevel { node: it.node, boot: it.boot, level: LEVEL }),
+            _ => None,
+        };
+        let request_id = RequestId::from_u128(u128::from(self.index) << 64);
+        let level = level.map(|command| Proposal { request_id, command, ..proposal.clone() });
+        let outcome =
+            self.state.apply(self.index, &Vec::from_iter(std::iter::once(proposal.clone()).chain(level))).remove(0);
         self.last = Some(proposal);
         self.print(&show_outcome(&outcome));
     }
@@ -271,7 +282,7 @@ impl Runner {
         })
     }
 
-    /// `control NAME [node=NODE] [boot=1] [level=1] [release=0.1.0]`
+    /// `control NAME [node=NODE] [boot=1] [level=N] [release=0.1.0]`
     fn control(&mut self, name: &str, line: &Line) -> Command {
         Command::RegisterControl(ControlNode {
             node: self.id(line.options.get("node").map_or(name, String::as_str)),
@@ -279,7 +290,7 @@ impl Runner {
             boot: RequestId::from_u128(line.number("boot", 1).into()),
             addresses: vec![],
             release: line.options.get("release").map_or("0.1.0", String::as_str).to_owned(),
-            level: u32::try_from(line.number("level", 1)).unwrap(),
+            level: u32::try_from(line.number("level", LEVEL.into())).unwrap(),
         })
     }
 
@@ -371,22 +382,6 @@ impl Runner {
         let found = self.state.nodes().find_node(&text.replace("FIRST", &first));
         let text = found.map_or_else(|failure| format!("{}: {failure}", failure.code), |node| node.name.clone());
         self.print(&text);
-    }
-
-    /// Prints a key's entry in the key-value store, or `absent`.
-    fn get(&mut self, key: &str) {
-        let text = self.state.kv_get(key).as_ref().map_or_else(|| "absent".to_owned(), show_entry);
-        self.print(&text);
-    }
-
-    /// `list PREFIX [after=KEY] [limit=N]`
-    fn list(&mut self, line: &Line) {
-        let limit = u32::try_from(line.number("limit", 1000)).unwrap();
-        let (entries, more) = self.state.kv_list(line.word(1), line.options.get("after").map(String::as_str), limit);
-        for entry in &entries {
-            self.print(&show_entry(entry));
-        }
-        self.print(if more { "more follow" } else { "end" });
     }
 }
 
@@ -490,11 +485,4 @@ fn node_state(text: &str) -> NodeState {
 /// Parses a task state as written in a script.
 fn task_state(text: &str) -> TaskState {
     serde_json::from_value(text.into()).unwrap()
-}
-
-/// Formats a key-value entry as script output.
-fn show_entry(entry: &KvEntry) -> String {
-    let value = String::from_utf8_lossy(&entry.value);
-    let lease = entry.lease.map(|lease| format!(" lease {lease}")).unwrap_or_default();
-    format!("{} = '{value}' revision {} created {}{lease}", entry.key, entry.revision, entry.created_revision)
 }

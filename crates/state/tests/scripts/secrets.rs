@@ -23,17 +23,18 @@ impl Runner {
         };
         let stored: Vec<String> = self.state.flows().secrets().versions().map(text).collect();
         let mut lines = vec![format!("stored [{}]", stored.join(" "))];
-        for (task, spec) in self
+        for (task, deployment) in self
             .state
             .flows()
             .tasks()
             .iter()
-            .filter_map(|task| Some((task, self.state.flows().deployments().spec(task)?)))
+            .filter_map(|task| Some((task, self.state.flows().deployments().of(task)?)))
         {
             let sent = self.state.flows().resolver().secret_error(task).unwrap_or_else(|| {
                 let credential = &self.state.nodes().node(task.node).unwrap().credential;
-                let values = self.state.flows().resolver().secrets_to_send(&spec, task.node, credential).unwrap();
-                values.into_iter().map(text).collect::<Vec<_>>().join(" ")
+                let values =
+                    self.state.flows().resolver().deployment_secrets(&deployment, task.node, credential).unwrap();
+                values.into_iter().map(|(_, value)| text(value)).collect::<Vec<_>>().join(" ")
             });
             lines.push(format!("{}{} {sent}", task.id, if task.current_status().is_none() { "*" } else { "" }));
         }

@@ -16,11 +16,11 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 
 /// The classes that a control node accepts from a worker, in the order in which they are tried.
-const ACCEPTED: &str = "attach report changes heartbeat lease claim_tick claim_image removed_apps removals own_secret kv topic outbox \
-    outbox.report event members blob.get file.get file.get.zstd file.get.delta service service.providers tunnel api \
+const ACCEPTED: &str = "attach report changes heartbeat lease claim_tick claim_image removals own_secret kv topic outbox \
+    outbox.report event members file.get file.get.zstd file.get.delta service service.providers tunnel api \
     pace node_info service.addresses service.usage drain drain_status";
 /// All others.
-const REFUSED: &str = "stream_limits labels labels.strict join join.proof order moved cut_off new_secret ticket fetch archive logs usage \
+const REFUSED: &str = "stream_limits labels labels.strict join join.proof order moved cut_off new_secret ticket fetch blob.get logs usage \
     forward shell restart_service projects import settings configure reboot_check reboot new_certificate kernel_boot \
     service.directory service.summaries file.read data.read echo ask more stop leaving superseded credential_use \
     node_summaries diagnostics upgrade secret_key.put secret_key.get secret_key.wrap blob.put blob.keep raft. \
@@ -166,7 +166,7 @@ impl Stolen {
                 };
                 assert_eq!(self.request(class, &claim).await, forbidden);
             }
-            class::REMOVED_APPS | class::REMOVALS => {
+            class::REMOVALS => {
                 assert_eq!(self.request(class, &["office"]).await, Ok(encode(&[(); 0])))
             }
             class::OWN_SECRET => {
@@ -194,9 +194,7 @@ impl Stolen {
             class::MEMBERS => assert!(
                 self.open(class, &events::MembersRequest { after: None, start: true, follow: false }).await.is_ok()
             ),
-            class::BLOB_GET | class::FILE_GET | class::FILE_GET_ZSTD | class::FILE_GET_DELTA => {
-                self.try_download(class).await
-            }
+            class::FILE_GET | class::FILE_GET_ZSTD | class::FILE_GET_DELTA => self.try_download(class).await,
             class::SERVICE | class::SERVICE_PROVIDERS => self.try_services(class).await,
             class::API => assert!(self.open(class, &()).await.is_err()),
             class::TUNNEL => assert!(self.open(class, &self.their_node).await.is_err()),
@@ -284,7 +282,6 @@ impl Stolen {
     async fn try_download(&self, class: &str) {
         let content = file::FileContent { digest: self.archive, holder: self.control, rate: None };
         let reply = match class {
-            class::BLOB_GET => self.open(class, &self.archive).await,
             class::FILE_GET_DELTA => {
                 self.open(class, &file::DeltaGet { content, offset: 0, bases: vec![self.archive], base_damaged: false })
                     .await

@@ -36,12 +36,10 @@ struct FileServer {
 
 impl SessionHandler for FileServer {
     fn open(&self, session: &Session, head: Head<'_>, body: Bytes, mut stream: Stream) {
-        if head.class != class::FILE_GET {
-            return stream.reset(Failure::new(Code::Unsupported, "this owner does not compress"));
-        }
+        assert_eq!(head.class, class::FILE_GET_ZSTD);
         let start = usize::try_from(decode::<FileGet>(&body).unwrap().offset).unwrap();
         let end = self.bytes.len().min(start + self.max_bytes_per_session);
-        let bytes = Bytes::copy_from_slice(&self.bytes[start..end]);
+        let bytes = Bytes::from(zstd::encode_all(&self.bytes[start..end], 1).unwrap());
         let is_complete = end == self.bytes.len();
         let session = session.clone();
         TaskTracker::new().spawn(async move {

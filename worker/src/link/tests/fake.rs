@@ -16,12 +16,13 @@ use longshore_wire::credential::{MIN_ITERATIONS, OwnSecret, Verifier};
 use longshore_wire::heartbeat::{HeartbeatReply, Leases};
 use longshore_wire::kv::{KvReply, KvResponse};
 use longshore_wire::worker::{Attach, AttachReply, Moved, OwnerCommand, Report, ReportReply, TaskKv, WorkerCommand};
-use longshore_wire::{ClusterUri, Epoch, Failure, NodeId, Role, Transport, class, decode, encode};
+use longshore_wire::{ClusterUri, Code, Epoch, Failure, NodeId, Role, Transport, class, decode, encode};
 use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
+use tokio::io::AsyncWriteExt as _;
 
 /// The secret with which the test workers authenticate.
 pub(super) const SECRET: &[u8] = b"a secret of the workers";
@@ -50,6 +51,8 @@ pub(super) struct FakeControlNode {
     pub(super) reports: Mutex<Vec<Report>>,
     /// The key-value requests that this node has received, in order.
     pub(super) kv_requests: Mutex<Vec<TaskKv>>,
+    /// The content of every download.
+    pub(super) archive: Mutex<Vec<u8>>,
     pub(super) sessions: Mutex<Vec<Session>>,
     /// The node to which tunnels are connected.
     pub(super) tunnel_target: OnceLock<Arc<FakeControlNode>>,
@@ -82,6 +85,7 @@ impl FakeControlNode {
             leases: OnceLock::new(),
             reports: Mutex::default(),
             kv_requests: Mutex::default(),
+            archive: Mutex::default(),
             sessions: Mutex::default(),
             tunnel_target: OnceLock::new(),
             is_busy: AtomicBool::new(false),
@@ -163,7 +167,7 @@ impl FakeControlNode {
     }
 }
 
-/// Handles a worker's requests and tunnels.
+/// Handles a worker's requests and streams.
 struct FakeHandler(Arc<FakeControlNode>);
 
 impl SessionHandler for FakeHandler {
@@ -203,6 +207,21 @@ impl SessionHandler for FakeHandler {
     }
 
     fn open(&self, _: &Session, head: Head<'_>, body: Bytes, mut stream: Stream) {
+        if head.class == class::FILE_GET_DELTA {
+            return stream.reset(Failure::new(Code::NotFound, "no base"));
+        }
+        if head.class == class::FILE_GET_ZSTD {
+            let compressed = zstd::encode_all(self.0.archive.lock().unwrap().as_slice(), 1).unwrap();
+            self.0.tracker.spawn(async move {
+                stream.send(compressed.into()).await.unwrap();
+                let _ = stream.shutdown().await;
+            });
+            return;
+        }
+        if head.class == class::MEMBERS {
+            self.0.tracker.spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
+            return;
+        }
         assert_eq!(head.class, class::TUNNEL);
         let target = Arc::clone(self.0.tunnel_target.get().expect("a tunnel target is set"));
         assert_eq!(decode::<NodeId>(&body).unwrap(), target.node);

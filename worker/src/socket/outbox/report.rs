@@ -3,7 +3,7 @@
 use super::{Outbox, unix_ms};
 use crate::socket::uplink::is_live;
 use longshore_wire::outbox::{MAX_REPORTED_BACKLOGS, OutboxBacklog};
-use longshore_wire::{Code, class, encode};
+use longshore_wire::{class, encode};
 use std::cmp::Reverse;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -72,8 +72,6 @@ async fn report_in_session(outbox: &Outbox) {
 async fn send(outbox: &Outbox, backlogs: Vec<OutboxBacklog>) -> Option<Vec<OutboxBacklog>> {
     match outbox.uplink.transfer_once(class::OUTBOX_REPORT, encode(&backlogs)).await {
         Ok(()) => Some(backlogs),
-        // An owner of an earlier release has no report that would need clearing.
-        Err(failure) if backlogs.is_empty() && failure.code == Code::Unsupported => Some(backlogs),
         Err(failure) => {
             tracing::debug!(%failure, "cannot report the outbox");
             None

@@ -71,10 +71,6 @@ pub(super) async fn run(outbox: Arc<Outbox>, queue: Arc<Queue>) {
                 max_bytes = INITIAL_BATCH_BYTES.min(max_bytes / 2);
                 sleep(backoff.next()).await;
             }
-            // Only a control node before 0.6.0 rejects the empty batch of an idle queue.
-            Err(Failure { code: Code::Forbidden | Code::NotFound | Code::Unsupported, .. }) if is_idle => {
-                is_confirmed = true;
-            }
             Err(_) if is_idle => sleep(backoff.next()).await,
             // A single append may still fit, and is the cheapest probe.
             Err(_) if max_bytes > 0 => max_bytes = 0,

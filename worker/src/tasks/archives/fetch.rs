@@ -12,7 +12,6 @@ use std::fs::File;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -71,21 +70,11 @@ impl Archives {
         (boot_ms() < failed_at + FAILURE_RETENTION_MS).then_some((failed_at, reason))
     }
 
-    /// Receives an archive pushed by an owner that runs release 0.1.0. If it is already cached, the stream is not read.
-    ///
-    /// # Errors
-    /// [`Code::Busy`] if the archive is already being downloaded, or any error of [`Archives::fetch`].
-    pub(crate) async fn receive(
-        self: &Arc<Self>,
-        digest: Digest,
-        size: u64,
-        stream: impl AsyncRead + Unpin,
-    ) -> Result<(), Failure> {
-        let busy = || Failure::new(Code::Busy, format!("archive {digest} is already being received"));
-        let partial = self.downloader.spool.try_claim(digest).ok_or_else(busy)?;
-        let Some(file) = self.open_download(digest, &partial)? else { return Ok(()) };
-        self.remove_corrupt_copy(digest).await?;
-        self.downloader.receive_pushed(stream, size, &file).await?;
+    /// Installs an archive as if these bytes had been downloaded.
+    #[cfg(test)]
+    pub(crate) async fn insert(self: &Arc<Self>, digest: Digest, bytes: &[u8]) -> Result<(), Failure> {
+        let partial = self.downloader.spool.claim(digest).await;
+        std::io::Write::write_all(&mut partial.open()?, bytes).map_err(disk_failure)?;
         self.install(digest, partial).await
     }
 

@@ -1,7 +1,7 @@
 //! Tests of pushing, downloading, resuming and repairing archives.
 
 use super::*;
-use crate::testing::{eventually, pack_script};
+use crate::testing::pack_script;
 use bytes::Bytes;
 use longshore_delta::{Index, encode_piece};
 use longshore_spawn::TaskTracker;
@@ -9,7 +9,6 @@ use longshore_transport::{AuthenticatedLink, Head, RejectAll, Session, SessionHa
 use longshore_wire::file::{DeltaGet, FileGet};
 use longshore_wire::{Code, Failure, NodeId, Role, class, decode};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::io::AsyncWriteExt as _;
 
 /// The worker's download rate limit, in bytes per second.
@@ -19,8 +18,6 @@ const RATE: u64 = 1 << 20;
 #[derive(Default)]
 struct MockOwner {
     bytes: Bytes,
-    /// Whether to behave like release 0.1.0.
-    is_legacy: AtomicBool,
     /// The start offset of each transfer.
     offsets: Mutex<Vec<u64>>,
     /// The responses to the next requests for a difference, last first. All but the final one end in a lost connection.
@@ -54,18 +51,11 @@ impl SessionHandler for MockOwner {
         if head.class == class::FILE_GET_DELTA {
             return self.send_difference(&decode(&body).unwrap(), stream);
         }
-        let offset = match (head.class, self.is_legacy.load(Ordering::Relaxed)) {
-            (class::FILE_GET, false) => {
-                let get: FileGet = decode(&body).unwrap();
-                assert_eq!(get.content.rate, Some(RATE));
-                get.offset
-            }
-            (class::BLOB_GET, true) => 0,
-            (class::FILE_GET_ZSTD, _) => return stream.reset(Failure::new(Code::Unsupported, "unknown class")),
-            _ => return stream.reset(Failure::new(Code::NotFound, "no such file")),
-        };
+        assert_eq!(head.class, class::FILE_GET_ZSTD);
+        let FileGet { content, offset, .. } = decode(&body).unwrap();
+        assert_eq!(content.rate, Some(RATE));
         self.offsets.lock().unwrap().push(offset);
-        let bytes = self.bytes.slice(usize::try_from(offset).unwrap()..);
+        let bytes = Bytes::from(zstd::encode_all(&self.bytes[usize::try_from(offset).unwrap()..], 1).unwrap());
         TaskTracker::new().spawn(async move {
             stream.send(bytes).await.unwrap();
             stream.shutdown().await.unwrap();
@@ -117,7 +107,7 @@ impl Fixture {
     async fn start_with_base(&self) -> (Arc<Archives>, PathBuf, [Vec<u8>; 2]) {
         let archives = self.start().await;
         let (digest, base) = pack_script("echo older");
-        archives.receive(digest, base.len() as u64, &base[..]).await.unwrap();
+        archives.insert(digest, &base[..]).await.unwrap();
         let index = Index::build(&base, base.len()).unwrap();
         let (first, second) = self.owner.bytes.split_at(1000);
         let pieces =
@@ -143,23 +133,21 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn pushed_archive_is_verified_cached_and_removed() {
+async fn archive_is_verified_cached_and_removed() {
     let fixture = Fixture::new();
     let archives = fixture.start().await;
     let digest = fixture.digest;
-    let size = fixture.size;
     let bytes = &fixture.owner.bytes[..];
-    let mismatch = archives.receive(Digest([7; 32]), size, bytes).await.unwrap_err();
+    let mismatch = archives.insert(Digest([7; 32]), bytes).await.unwrap_err();
     assert!(mismatch.code == Code::Corrupt && mismatch.message.contains("expected 0707"), "{mismatch}");
     let mut corrupt = bytes.to_vec();
     corrupt[bytes.len() / 2] ^= 0x41;
     for invalid in [&bytes[..100], &corrupt] {
-        assert_eq!(archives.receive(digest, size, invalid).await.unwrap_err().code, Code::Corrupt);
+        assert_eq!(archives.insert(digest, invalid).await.unwrap_err().code, Code::Corrupt);
     }
     assert_eq!(fixture.file_count(), 0, "a rejected archive must leave no files");
 
-    archives.receive(digest, size, bytes).await.unwrap();
-    archives.receive(digest, size, &b"not read again"[..]).await.unwrap();
+    archives.insert(digest, bytes).await.unwrap();
     assert!(archives.find(digest).unwrap().join("run.sh").exists());
     assert!(fixture.start().await.check(digest).await);
     archives.remove(digest).unwrap();
@@ -169,19 +157,8 @@ async fn pushed_archive_is_verified_cached_and_removed() {
 #[tokio::test]
 async fn concurrent_fetches_share_one_resumed_transfer_after_restart() {
     let fixture = Fixture::new();
-    let archives = fixture.start().await;
-    let digest = fixture.digest;
-    let size = fixture.size;
-    let (mut sender, stream) = tokio::io::duplex(1000);
-    sender.write_all(&fixture.owner.bytes[..1000]).await.unwrap();
-    let second = async {
-        eventually("the first part", || fixture.partial_path().metadata().ok().filter(|file| file.len() == 1000)).await;
-        archives.receive(digest, size, &fixture.owner.bytes[..]).await
-    };
-    tokio::select! {
-        result = archives.receive(digest, size, stream) => panic!("finished before the last byte: {result:?}"),
-        result = second => assert_eq!(result.unwrap_err().code, Code::Busy),
-    }
+    let (digest, size) = (fixture.digest, fixture.size);
+    fs::write(fixture.partial_path(), &fixture.owner.bytes[..1000]).unwrap();
     let archives = fixture.start().await;
     tokio::try_join!(archives.fetch(digest, Some(size)), archives.fetch(digest, Some(size))).unwrap();
     assert_eq!((fixture.offsets(), fixture.file_count()), (vec![1000], 1));
@@ -202,15 +179,6 @@ async fn archive_larger_than_free_space_is_not_transferred() {
     let fixture = Fixture::new();
     let failure = fixture.start().await.fetch(fixture.digest, Some(1 << 60)).await.unwrap_err();
     assert_eq!((failure.code, fixture.offsets(), fixture.file_count()), (Code::NoSpace, vec![], 0));
-}
-
-#[tokio::test]
-async fn legacy_owner_sends_the_whole_archive() {
-    let fixture = Fixture::new();
-    fixture.owner.is_legacy.store(true, Ordering::Relaxed);
-    fs::write(fixture.partial_path(), &fixture.owner.bytes[..600]).unwrap();
-    fixture.start().await.fetch(fixture.digest, None).await.unwrap();
-    assert_eq!(fixture.offsets(), [0]);
 }
 
 #[tokio::test]
@@ -311,7 +279,7 @@ async fn corrupt_archive_of_a_stopped_task_is_the_base_of_its_repair() {
     let fixture = Fixture::new();
     let archives = fixture.start().await;
     let bytes = fixture.owner.bytes.to_vec();
-    archives.receive(fixture.digest, fixture.size, &bytes[..]).await.unwrap();
+    archives.insert(fixture.digest, &bytes[..]).await.unwrap();
     let script = archives.find(fixture.digest).unwrap().join("run.sh");
     fs::set_permissions(script, fs::Permissions::from_mode(0o444)).unwrap();
     assert!(!archives.check(fixture.digest).await);

@@ -35,7 +35,6 @@ impl TaskMachine {
     fn redeploy(&mut self, deployment: Deployment, now: u64) {
         let Self { specs, process, .. } = self;
         let desired = &deployment.spec;
-        self.has_legacy_owner = false;
         process.history.awaits_resend = false;
         process.history.data_conflict = None;
         if desired.revision > specs.active.revision {

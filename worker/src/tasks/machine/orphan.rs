@@ -11,7 +11,7 @@ use longshore_wire::{Digest, TaskId};
 
 impl TaskMachine {
     /// Reconstructs a task whose `task.json` is unreadable from its guard's plan. Without a readable plan, the process
-    /// is replaced at the owner's next start command.
+    /// is replaced at the owner's next deployment.
     pub(crate) fn orphan(task: &TaskId, plan: Option<&RunPlan>, now: u64) -> Self {
         let variable = |name: &str| {
             let (_, value) = plan?.launch.env.iter().rfind(|(key, _)| key.strip_prefix("LONGSHORE_") == Some(name))?;
@@ -32,7 +32,7 @@ impl TaskMachine {
         // Only the lost file recorded which partitions the process holds, so a partitioned task cannot be adopted.
         let adoptable_revision =
             if variable_or_empty("PARTITIONS").is_empty() { variable_or_empty("LEASE").parse().ok() } else { None };
-        let mut machine = Self { adoptable_revision, ..Self::from_start(spec) };
+        let mut machine = Self { adoptable_revision, ..Self::known(spec) };
         machine.process.run = Some(run);
         machine
     }

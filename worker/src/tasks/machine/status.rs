@@ -28,9 +28,9 @@ impl TaskMachine {
         // The owner resends a specification until the task reports its update, or has completed.
         let may_run_again = self.specs.staged.is_some() || self.verdict().is_failing();
         let completed_update = if may_run_again { None } else { self.process.history.last_update };
-        let mut status = TaskStatus {
+        TaskStatus {
             task: spec.task.clone(),
-            revision: if self.process.history.awaits_resend { 0 } else { self.acknowledged_revision() },
+            revision: if self.process.history.awaits_resend { 0 } else { self.spec().revision },
             update: completed_update.unwrap_or(self.spec().update),
             state,
             restarts: self.process.history.restarts,
@@ -42,9 +42,7 @@ impl TaskMachine {
             partitions: partitions.into_iter().collect(),
             deployment: Some(Box::new(self.deployment_status(now))),
             delivery: (!is_default(&delivery)).then(|| Box::new(delivery)),
-        };
-        self.adapt_status(&mut status);
-        status
+        }
     }
 
     /// Records the wall-clock time if the task's reported state has changed.

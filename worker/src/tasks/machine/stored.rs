@@ -25,8 +25,8 @@ pub(crate) struct StoredTask {
     since: Option<(TaskState, u64)>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     calendar: Option<ScheduledJob>,
-    /// Absent after a start command. Releases before 0.5.0 ignore it, so the other fields have the
-    /// [revisions](TaskMachine::legacy_revisions) that those releases must see.
+    /// Releases before 0.5.0 neither write nor read it, so the other fields have the
+    /// [revisions](TaskMachine::stored_revisions) that those releases must see.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     deployment: Option<StoredDeployment>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -89,7 +89,7 @@ impl StoredTask {
 
 impl From<TaskMachine> for StoredTask {
     fn from(mut machine: TaskMachine) -> Self {
-        let (revision, run_revision) = machine.legacy_revisions();
+        let (revision, run_revision) = machine.stored_revisions();
         let mut deployment = StoredDeployment { revision, run_revision, state: DeploymentState::default() };
         deployment.exchange(&mut machine);
         Self {
@@ -100,7 +100,7 @@ impl From<TaskMachine> for StoredTask {
             total_losses: machine.losses,
             since: machine.since,
             calendar: machine.scheduled.has_had_schedule.then_some(machine.scheduled),
-            deployment: (!machine.has_legacy_owner).then_some(deployment),
+            deployment: Some(deployment),
             must_replace_containers: machine.project.must_replace_containers,
         }
     }
@@ -108,7 +108,7 @@ impl From<TaskMachine> for StoredTask {
 
 impl From<StoredTask> for TaskMachine {
     fn from(stored: StoredTask) -> Self {
-        let mut machine = Self::from_start(stored.spec);
+        let mut machine = Self::known(stored.spec);
         machine.process.stop_requested = stored.stop_requested;
         machine.process.run = stored.run;
         machine.process.history = stored.history;
@@ -118,7 +118,6 @@ impl From<StoredTask> for TaskMachine {
         machine.scheduled = stored.calendar.unwrap_or_default();
         machine.scheduled.has_had_schedule = has_had_schedule;
         machine.project.must_replace_containers = stored.must_replace_containers;
-        machine.has_legacy_owner = stored.deployment.is_none();
         match stored.deployment {
             Some(mut deployment) => deployment.exchange(&mut machine),
             None => machine.restore_deployment_state(),

@@ -7,6 +7,7 @@ use super::*;
 use crate::tasks::process::lifecycle::Deadlines;
 use crate::tasks::process::lifecycle::{Lease, RunOutcome, StopCause};
 use crate::testing::with_settings;
+use longshore_wire::deployment::Deployment;
 use longshore_wire::task::{Ready, RestartPolicy, TaskStatus};
 use longshore_wire::verdict::STABLE_RUN_MS;
 use std::collections::BTreeSet;
@@ -28,9 +29,14 @@ fn start(machine: &mut TaskMachine, now: u64) {
     machine.run_mut().unwrap().record_guard_status(None, now);
 }
 
+/// Sends a specification that replaces the process if its revision is higher.
+fn assign(machine: &mut TaskMachine, spec: TaskSpec, now: u64) {
+    machine.deploy(Deployment { restart_revision: spec.revision, ..spec.into() }, now);
+}
+
 /// Returns a machine whose first run started at time 0.
 fn started(spec: TaskSpec) -> TaskMachine {
-    let mut machine = TaskMachine::from_start(spec);
+    let mut machine = TaskMachine::known(spec);
     start(&mut machine, 0);
     machine
 }
@@ -101,10 +107,10 @@ fn restart_policy_determines_the_state_after_a_run() {
 fn task_is_running_only_once_ready_and_does_not_start_while_paused() {
     for (ready, state_after_delay) in [(Ready::After(500), TaskState::Running), (Ready::Socket, TaskState::Starting)] {
         let spec = || with_settings(&spec(), |settings| settings.ready = ready);
-        let mut machine = TaskMachine::from_start(TaskSpec { paused: true, ..spec() });
+        let mut machine = TaskMachine::known(TaskSpec { paused: true, ..spec() });
         assert_eq!((tick(&mut machine, 0), machine.status(0).state), (None, TaskState::Paused));
-        machine.start(TaskSpec { update: 2, ..spec() }, 0);
-        machine.start(TaskSpec { paused: true, update: 1, ..spec() }, 0);
+        assign(&mut machine, TaskSpec { update: 2, ..spec() }, 0);
+        assign(&mut machine, TaskSpec { paused: true, update: 1, ..spec() }, 0);
         start(&mut machine, 0);
         for (now, ready, state) in
             [(499, false, TaskState::Starting), (500, false, state_after_delay), (501, true, TaskState::Running)]
@@ -122,7 +128,7 @@ fn lease(requested_at: u64, length_ms: u64) -> Lease {
 
 #[test]
 fn short_lease_overrides_a_longer_stop_timeout() {
-    let mut machine = TaskMachine::from_start(TaskSpec {
+    let mut machine = TaskMachine::known(TaskSpec {
         exclusive: true,
         ..with_settings(&spec(), |settings| settings.stop_timeout_ms = Some(600_000))
     });
@@ -137,7 +143,7 @@ fn short_lease_overrides_a_longer_stop_timeout() {
 
 #[test]
 fn an_exclusive_task_starts_only_under_a_fresh_lease_for_its_revision() {
-    let mut machine = TaskMachine::from_start(TaskSpec { exclusive: true, ..spec() });
+    let mut machine = TaskMachine::known(TaskSpec { exclusive: true, ..spec() });
     machine.grant_lease(2, lease(0, 30_000));
     assert_eq!(tick(&mut machine, 0), None);
     machine.grant_lease(1, lease(0, 30_000));
@@ -157,15 +163,15 @@ fn an_exclusive_task_starts_only_under_a_fresh_lease_for_its_revision() {
 }
 
 #[test]
-fn higher_revision_is_reported_only_after_the_old_process_has_drained_and_exited() {
+fn higher_revision_starts_only_after_the_old_process_has_drained_and_exited() {
     let mut machine = started(spec());
-    machine.start(spec(), 1);
+    assign(&mut machine, spec(), 1);
     assert_eq!(stop_deadlines(&machine), None);
-    machine.start(TaskSpec { revision: 9, ..spec() }, 1000);
+    assign(&mut machine, TaskSpec { revision: 9, ..spec() }, 1000);
     assert_eq!((tick(&mut machine, 1000), stop_deadlines(&machine)), (None, Some((31_000, 41_000))));
     machine.tick(SocketActivity { drained: true, ..SocketActivity::default() }, 2000);
     assert_eq!(stop_deadlines(&machine), Some((2000, 12_000)));
-    assert_eq!((machine.status(2000).revision, machine.status(2000).state), (1, TaskState::Stopping));
+    assert_eq!((machine.status(2000).started_revision(), machine.status(2000).state), (1, TaskState::Stopping));
     machine.finish_run(exited(143), 3000);
     start(&mut machine, 3000);
     let status = machine.status(3000);
@@ -179,7 +185,7 @@ fn after_a_stop_only_a_higher_revision_starts() {
         machine.process.stop(10_000, 0);
         machine.process.stop(10_000, 4000);
         let mut machine = reload(&machine);
-        machine.start(TaskSpec { revision, update: 5, ..spec() }, 4000);
+        assign(&mut machine, TaskSpec { revision, update: 5, ..spec() }, 4000);
         assert_eq!(stop_deadlines(&machine), Some((5000, 10_000)));
         machine.finish_run(exited(143), 6000);
         assert_eq!(tick(&mut machine, 6000), Some(action));
@@ -190,7 +196,7 @@ fn after_a_stop_only_a_higher_revision_starts() {
 fn partition_is_reported_until_the_task_releases_it_or_exits() {
     let after_reassignment = |is_watching| {
         let mut machine = started(TaskSpec { partitions: [(0, 1), (1, 1)].into(), ..spec() });
-        machine.start(TaskSpec { partitions: [(1, 1), (2, 7)].into(), update: 7, ..spec() }, 5000);
+        assign(&mut machine, TaskSpec { partitions: [(1, 1), (2, 7)].into(), update: 7, ..spec() }, 5000);
         machine.tick(SocketActivity { is_watching, ..SocketActivity::default() }, 5000);
         assert_eq!((machine.status(5000).partitions, machine.status(5000).update), (vec![0, 1, 2], 7));
         machine
@@ -220,7 +226,7 @@ fn partition_that_the_process_never_received_is_not_complete() {
         ..with_settings(&spec(), |settings| settings.restart = RestartPolicy::OnFailure)
     };
     let mut machine = started(first.clone());
-    machine.start(TaskSpec { update: 9, partitions: [(0, 5), (1, 9)].into(), ..first }, 1);
+    assign(&mut machine, TaskSpec { update: 9, partitions: [(0, 5), (1, 9)].into(), ..first }, 1);
     machine.finish_run(exited(0), 2);
     assert_eq!((machine.status(2).state, machine.status(2).update), (TaskState::Complete, 5));
 }
@@ -233,7 +239,7 @@ fn a_replaced_task_gets_its_stop_timeout() {
             runtime: runtime.into(),
             ..with_settings(&spec(), |settings| settings.stop_timeout_ms = stop_timeout_ms)
         });
-        machine.start(TaskSpec { revision: 9, ..spec() }, 0);
+        assign(&mut machine, TaskSpec { revision: 9, ..spec() }, 0);
         machine.tick(SocketActivity { drained: true, ..SocketActivity::default() }, 0);
         assert_eq!(stop_deadlines(&machine), Some((0, grace)));
     }
@@ -261,7 +267,7 @@ fn losses_survive_a_new_revision_and_a_restart_of_the_worker() {
     let run = machine.run_mut().unwrap();
     run.losses = EventLosses { dropped: 2, invalid: 0 };
     run.drop_cause = Some("rejected".to_owned().into());
-    machine.start(TaskSpec { revision: spec().revision + 1, ..spec() }, 0);
+    assign(&mut machine, TaskSpec { revision: spec().revision + 1, ..spec() }, 0);
     machine.finish_run(exited(0), 0);
     machine = reload(&machine);
     start(&mut machine, 0);

@@ -91,7 +91,6 @@ fn condition(world: &World, site: usize) -> Condition {
     let status = worker.task(TILL).filter(|_| process.is_none()).map(|task| task.machine.status(worker.host.now));
     if worker.is_hand_run()
         || !(world.memory.shops.contains(&site) || is_wanted(world, site))
-        || !world.has_all_protections(site)
         || status.is_some_and(is_excused)
     {
         Condition::Unjudged
@@ -118,7 +117,7 @@ fn is_wanted(world: &World, site: usize) -> bool {
         && node.desired_state == DesiredNodeState::Ready
         && !state
             .queue()
-            .due(node.id)
+            .due(state.nodes(), node.id)
             .iter()
             .any(|entry| entry.target(node.id).unwrap().state() == TargetState::Started)
         && (state.flows().tasks().at(TILL, node.id).is_some_and(|task| task.assigned)

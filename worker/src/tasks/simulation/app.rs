@@ -81,8 +81,6 @@ pub(super) struct App {
     pub(super) scratch_versions: BTreeSet<u32>,
     /// Whether the flows that keep running have a health check.
     pub(super) has_health_check: bool,
-    /// Whether the flows use `watch`, which a worker of 0.4.2 cannot run.
-    pub(super) watches_files: bool,
     pub(super) restart: RestartPolicy,
     /// Whether the flows have `adopt`.
     pub(super) adopts: bool,
@@ -145,7 +143,7 @@ impl App {
             restart: self.restart,
             adopt: self.adopts.then(|| APP.to_owned()),
             health: self.has_health_check.then_some(health),
-            watch_digest: self.watches_files.then(|| archive_digest(contents.first_archive)),
+            watch_digest: Some(archive_digest(contents.first_archive)),
             ..TaskSettings::default()
         };
         let secrets = contents.secrets().iter().map(|name| (*name).to_owned()).collect();

@@ -96,8 +96,7 @@ impl Cluster {
             commands = self.placer.plan(&self.state);
         }
         commands.extend(self.deadlines.due_commands(&self.state, now));
-        // The releases that served such a cluster announced no problems.
-        if now >= self.next_scan_at && self.state.level() >= longshore_wire::level::PROBLEMS {
+        if now >= self.next_scan_at {
             self.next_scan_at = now + SCAN_INTERVAL_MS;
             commands.extend(self.monitor.due_commands(&self.scan(now), now));
         }

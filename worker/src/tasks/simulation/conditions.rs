@@ -3,7 +3,6 @@
 use super::START_UNIX_MS;
 use super::app::TILL;
 use super::coverage::Invariant;
-use super::exclusions::Exclusion;
 use super::world::World;
 use crate::tasks::TaskSummary;
 use longshore_wire::condition::OutageCause;
@@ -28,9 +27,7 @@ pub(super) fn check(world: &World) {
         let outline = |cause: Option<OutageCause>| {
             cause.filter(|it| !(is_matter_of_time(*it) || (ignores_services && *it == OutageCause::ServiceDown)))
         };
-        // Below level 10, a specification does not tell the worker that its task must keep running.
-        let was_not_told = world.had_legacy_rules() && in_cluster == Some(OutageCause::Exited) && on_site.is_none();
-        if view.state == summary.status.state && !world.coverage.excludes(Exclusion::OlderCluster, was_not_told) {
+        if view.state == summary.status.state {
             world.coverage.reach(Invariant::WorkerAndClusterAgree);
             assert_eq!(outline(in_cluster), outline(on_site), "the cluster and site {site} disagree");
         }

@@ -28,7 +28,6 @@ use longshore_state::{
 };
 use longshore_wire::deployment::{NO_SECRET_VALUE, Phase};
 use longshore_wire::kv::KvRequest;
-use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::rights::TopicRight;
 use longshore_wire::task::DesiredNodeState;
 use longshore_wire::verdict::{Cause, Verdict};
@@ -63,21 +62,13 @@ pub(super) fn check(operator: &mut Operator) {
     }
     settle(operator.world);
     for task in placed_tasks(operator.world) {
-        // A worker of 0.4.2 gets no command for a version that lacks a secret, and reports no version. If a restore has
-        // lost its task, the cluster knows nothing of its process either, and reports the missing secret.
-        let gets_commands = !task.world.is_below_level(task.host.site, SAFE_CHANGES)
-            || task.world.state().flows().resolver().secret_error(task.record).is_none();
-        if gets_commands || task.record.running_version() != task.record.version || !task.world.memory.had_restore {
-            outdated_secrets_are_reported(&task);
-        }
-        if gets_commands {
-            running_version_is_reported(&task);
-            missed_version_is_explained(&task);
-            secrets_are_newest_unless_held_back(&task);
-            erased_values_are_gone(&task);
-            frozen_task_keeps_its_rights(&task);
-            past_crash_halts_no_catch_up(&task);
-        }
+        outdated_secrets_are_reported(&task);
+        running_version_is_reported(&task);
+        missed_version_is_explained(&task);
+        secrets_are_newest_unless_held_back(&task);
+        erased_values_are_gone(&task);
+        frozen_task_keeps_its_rights(&task);
+        past_crash_halts_no_catch_up(&task);
         exclusive_process_may_write(&task);
         dead_task_is_not_shown_as_fine(&task);
         if operator.always_rolls_back && !task.passes_as_job() {
@@ -123,9 +114,7 @@ fn frozen_task_keeps_its_rights(task: &Placed) {
     let Placed { world, instance, record, .. } = *task;
     let is_frozen = instance.freeze().matches(world.state().nodes().node(record.node).unwrap());
     let Some(process) = task.actual.process.as_ref().filter(|_| is_frozen) else { return };
-    if world.has_all_protections(task.host.site)
-        && !world.coverage.excludes(Exclusion::LostByRestore, world.memory.had_restore)
-    {
+    if !world.coverage.excludes(Exclusion::LostByRestore, world.memory.had_restore) {
         world.coverage.reach_if(process.spec.version != instance.version, Invariant::FrozenTaskKeepsItsRights);
         let topic = world.app.contents(process.spec.version).topic();
         let right = world.state().flows().rights().check_topic_right(record, &topic, TopicRight::Append);
@@ -142,11 +131,7 @@ fn past_crash_halts_no_catch_up(task: &Placed) {
     };
     let works =
         task.actual.process.as_ref().is_some_and(|it| it.is_working(task.host.now) && it.spec.version == rollout.to);
-    if *crashed == task.record.id
-        && *revision == rollout.revision
-        && works
-        && task.world.has_all_protections(task.host.site)
-    {
+    if *crashed == task.record.id && *revision == rollout.revision && works {
         task.world.coverage.reach(Invariant::PastCrashHaltsNoCatchUp);
         let is_blamed = rollout.failures == 1 && rollout.failed_task.as_ref() == Some(crashed);
         assert!(
@@ -159,11 +144,8 @@ fn past_crash_halts_no_catch_up(task: &Placed) {
 /// A server without a working process has neither the verdict `Healthy` nor, if it is known as one, `Completed`.
 fn dead_task_is_not_shown_as_fine(task: &Placed) {
     let is_fine = match task.world.state().flows().verdicts().of(task.record) {
-        Verdict::Healthy => task.instance.name != REPORT && task.world.has_all_protections(task.host.site),
-        Verdict::Completed => {
-            let is_told = task.actual.machine.spec().long_running && !task.world.had_legacy_rules();
-            task.world.app.has_health_check || is_told
-        }
+        Verdict::Healthy => task.instance.name != REPORT,
+        Verdict::Completed => task.world.app.has_health_check || task.actual.machine.spec().long_running,
         Verdict::Pending | Verdict::Failed(_) => false,
     };
     task.world
@@ -176,10 +158,7 @@ fn dead_task_is_not_shown_as_fine(task: &Placed) {
 fn missed_version_is_explained(task: &Placed) {
     let is_complete = task.instance.rollout.as_ref().is_none_or(|rollout| rollout.state == RolloutState::Complete);
     // A process that ended in a lost history runs no version, and a worker before 0.6.0 does not call that a failure.
-    let has_ended_before_restore = task.record.is_done()
-        && task.world.state().nodes().is_lost_revision(task.actual.machine.spec().revision)
-        && !task.world.has_all_protections(task.host.site);
-    if is_complete && task.record.running_version() != task.instance.version && !has_ended_before_restore {
+    if is_complete && task.record.running_version() != task.instance.version {
         task.world.coverage.reach(Invariant::MissedVersionIsExplained);
         let awaits_end_of_run = task.instance.name == REPORT
             && task.actual.process.is_some()
@@ -220,10 +199,6 @@ fn secrets_are_newest_unless_held_back(task: &Placed) {
     let newest = &task.world.app.values[&task.newest_value(name).unwrap()];
     let was_rolled_back = newest.rolled_back_on.contains(instance.name.as_str());
     let active = task.actual.machine.spec();
-    // Before 0.8.0, a worker keeps the secrets of a version that a restore has lost.
-    if !task.world.versions().contains(&active.version) && !task.world.has_all_protections(task.host.site) {
-        return;
-    }
     let can_restart = task.host.render(task.world.app.contents(active.version)).is_ok()
         && active.secrets.values().all(|version| *version != NO_SECRET_VALUE);
     assert!(
@@ -264,7 +239,7 @@ fn exclusive_process_may_write(task: &Placed) {
 /// worker still can.
 fn site_keeps_its_service(task: &Placed) {
     let Some(proven) = task.world.sites[task.host.site].data[&task.instance.name].proven_version else { return };
-    if task.instance.name != TILL || !task.world.has_all_protections(task.host.site) {
+    if task.instance.name != TILL {
         return;
     }
     let app = &task.world.app;
@@ -291,7 +266,7 @@ fn site_keeps_its_service(task: &Placed) {
 
 fn runs_newest_working_version(task: &Placed) {
     // Without a local rollback, the task stays on the last version that was tried.
-    if task.instance.name == REPORT || task.passes_as_job() || task.world.is_below_level(task.host.site, SAFE_CHANGES) {
+    if task.instance.name == REPORT || task.passes_as_job() {
         return;
     }
     let expected = newest_working_version(task.world, task.host);
@@ -442,7 +417,7 @@ impl Placed<'_> {
     /// Whether a version has exited with code 0, and the worker cannot have known that it must keep running. No
     /// rollback returns to what a job has replaced.
     fn passes_as_job(&self) -> bool {
-        let is_told = self.world.has_all_protections(self.host.site) && !self.world.memory.had_idle_rollout;
+        let is_told = !self.world.memory.had_idle_rollout;
         let has_exited = self.world.sites[self.host.site].data[&self.instance.name].has_exited_at_start;
         self.world
             .coverage

@@ -3,10 +3,8 @@
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Exclusion {
-    /// The cluster has had an earlier feature level, whose rules protect less.
-    OlderCluster,
-    /// A worker of an earlier release reports less, and cannot prepare or roll back as much.
-    OlderWorker,
+    /// The cluster or the worker has had the level of the floor, at which no data is pinned by default.
+    OlderRelease,
     /// A first download that makes progress may take hours on a thin line, and is not announced.
     FirstDownload,
     /// Each change begins a planned gap, so the time until an announcement starts again.

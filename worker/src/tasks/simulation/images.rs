@@ -30,7 +30,7 @@ pub(super) struct Images {
 }
 
 pub(super) fn check(world: &mut World) {
-    if world.memory.had_legacy_rules {
+    if world.memory.began_at_floor {
         return;
     }
     for site in 0..world.sites.len() {

@@ -74,7 +74,7 @@ pub(super) fn check_reboot(world: &mut World, site: usize) {
 
 /// Checks the tasks that a plan has let switch to another version.
 pub(super) fn check_wave(world: &World, before: &State) {
-    let Some(till) = world.state().flows().instances().get(TILL).filter(|_| !world.had_legacy_rules()) else { return };
+    let Some(till) = world.state().flows().instances().get(TILL) else { return };
     for (site, worker) in world.sites.iter().enumerate() {
         let task = |state: &'_ State| state.flows().tasks().at(TILL, worker.host.node).cloned();
         let Some((old, new)) = task(before).zip(task(world.state())) else { continue };
@@ -106,11 +106,7 @@ fn is_all_at_once(world: &World, till: &Instance, task: &Task) -> bool {
 fn flags_cover_only_their_plan(world: &World, till: &Instance, site: usize, task: &Task) {
     let is_catch_up = till.rollout.as_ref().is_some_and(|it| it.state == RolloutState::Complete && !it.is_rollback());
     let has_window = till.window.is_some() && !task.leased && task.version > task.running_version();
-    if world.memory.interruptions.outside_plan.contains(&site)
-        && is_catch_up
-        && has_window
-        && world.has_all_protections(site)
-    {
+    if world.memory.interruptions.outside_plan.contains(&site) && is_catch_up && has_window {
         world.coverage.reach(Invariant::FlagsCoverOnlyTheirPlan);
         let deployment = world.state().flows().deployments().of(task).unwrap();
         assert!(deployment.window.is_some(), "an old `--now` switches an unfrozen site: site {site}");
@@ -185,7 +181,6 @@ fn has_ledger_data(world: &World, site: usize) -> bool {
         && !world.app.scratch_versions.contains(&ledger.version)
         && ledger.unfinished_rollout().is_none()
         && state.nodes().node(worker.host.node).is_some_and(|node| node.desired_state == DesiredNodeState::Ready)
-        && world.has_all_protections(site)
 }
 
 fn is_running(world: &World, instance: &str) -> bool {

@@ -15,7 +15,6 @@ use longshore_state::{Batch, RolloutState, State, Task};
 use longshore_wire::TaskId;
 use longshore_wire::data::DataPolicy;
 use longshore_wire::deployment::Phase;
-use longshore_wire::level::PLANNED_ROLLOUTS;
 use longshore_wire::task::{TaskSpec, TaskState};
 use longshore_wire::verdict::Verdict;
 use longshore_wire::worker::LEASE_TERM_MS;
@@ -30,8 +29,8 @@ pub(super) struct Memory {
     failed_values: BTreeMap<String, u64>,
     /// Each instance, with the versions that the operator has allowed it to leave for an older one.
     pub(super) leavable_versions: BTreeSet<(String, u32)>,
-    /// Whether the cluster has had an earlier feature level, whose rules protect less.
-    pub(super) had_legacy_rules: bool,
+    /// Whether the cluster has had the level of the floor.
+    pub(super) began_at_floor: bool,
     pub(super) had_restore: bool,
     /// The tasks that the last restored snapshot was about to end.
     pub(super) stopping_in_snapshot: BTreeSet<TaskId>,
@@ -87,7 +86,7 @@ pub(super) fn check(world: &mut World) {
 
 /// A revoked or removed value never leaves the cluster again.
 pub(super) fn erased_value_is_not_sent(message: &Message, app: &App, coverage: &Coverage) {
-    let (Message::Deploy(_, values) | Message::Start(_, values)) = message else { return };
+    let Message::Deploy(_, values) = message else { return };
     coverage.reach_if(app.values.values().any(|value| value.is_erased), Invariant::ErasedValueIsNotSent);
     for version in values {
         assert!(!app.values[version].is_erased, "an erased value was sent: {version} in {message}");
@@ -105,7 +104,7 @@ pub(super) fn wave_leaves_each_site_a_task(world: &World, before: &State) {
         .filter(|it| it.state == RolloutState::Running)
         .chain([rollout])
         .any(|it| it.options.batch == Batch::Percent(100));
-    if world.had_legacy_rules() || !has_changed || is_all_at_once {
+    if !has_changed || is_all_at_once {
         return;
     }
     let per =
@@ -132,9 +131,6 @@ pub(super) fn wave_leaves_each_site_a_task(world: &World, before: &State) {
 /// one wave and the tolerated failures. A switch of which the cluster has not learned, as in the window of an offline
 /// site, is the only exception.
 pub(super) fn bad_version_stays_within_one_wave(world: &mut World, before: &State) {
-    if world.had_legacy_rules() {
-        return;
-    }
     let World { cluster, memory, app, sites, coverage, .. } = world;
     let (state, flows) = (&cluster.state, cluster.state.flows());
     let Some((till, rollout)) = flows.instances().get(TILL).and_then(|till| Some((till, till.rollout.as_ref()?)))
@@ -170,13 +166,8 @@ pub(super) fn bad_version_stays_within_one_wave(world: &mut World, before: &Stat
         let is_excused = || coverage.excludes(Exclusion::AlreadyFailing, memory.already_failing.contains(&task.id));
         let has_switched =
             task.change().map_or(task.runs_desired_spec(), |change| change.phase == Phase::RolledBack && !is_excused());
-        // An older worker reports no verdict, so it passes by the leader's clock while its outage is unnoticed.
-        let can_tell = site.map(|site| &sites[site].host).is_some_and(|it| {
-            !coverage.excludes(Exclusion::OlderWorker, it.level < PLANNED_ROLLOUTS && it.offline_since.is_some())
-        });
         matches!(behavior, Some(Behavior::CrashesAtStart | Behavior::CrashesWhenReady | Behavior::NeverReady))
             && memory.released.contains_key(&task.id)
-            && can_tell
             && (has_switched || newly_released.contains(&&task.id))
     };
     let exposed = flows.placed_tasks(till).map(|(task, _)| task).filter(is_exposed).count();
@@ -199,7 +190,7 @@ pub(super) fn crashing_machine_is_rolled_back(world: &mut World, site: usize) {
     let Some(status) = task.machine.status(worker.host.now).deployment else { return };
     let can_start = |spec: &TaskSpec| task.prepare(spec, &worker.host, &world.app).is_ok();
     let can_roll_back = task.has_trial && status.change.is_none() && status.last_good_version.is_some();
-    if world.has_all_protections(site) && can_roll_back && task.machine.specs.startable().all(can_start) {
+    if can_roll_back && task.machine.specs.startable().all(can_start) {
         let revision = task.process.as_ref().map_or(0, |process| process.spec.revision);
         let crashes = world.memory.machine_crashes.entry((site, revision)).or_default();
         *crashes += 1;
@@ -211,7 +202,7 @@ pub(super) fn crashing_machine_is_rolled_back(world: &mut World, site: usize) {
 fn older_version_starts_only_on_request(Observation { site, instance, transition }: &Observation, world: &World) {
     let Transition::Started(spec, Some(last)) = transition else { return };
     let is_older = spec.version < *last && world.app.contents(spec.version) != world.app.contents(*last);
-    if is_older && world.has_all_protections(*site) {
+    if is_older {
         world.coverage.reach(Invariant::OlderVersionStartsOnlyOnRequest);
         assert!(
             world.memory.leavable_versions.contains(&(instance.clone(), *last)),

@@ -106,7 +106,7 @@ impl<'a> Operator<'a> {
         if let Some(oldest) = if options.auto_rollback { Some(0) } else { version } {
             self.allow_return_to(name, oldest);
         }
-        if overrides.canary.as_ref().is_some_and(|canary| *canary != Canary::Off) && !self.world.had_legacy_rules() {
+        if overrides.canary.as_ref().is_some_and(|canary| *canary != Canary::Off) {
             let plan = before.plan_change(&command, 0).unwrap().1.remove(0);
             let rollout = self.world.state().flows().instances().get(name).unwrap().rollout.as_ref();
             let earlier = before.flows().instances().get(name).unwrap().rollout.as_ref().map(|last| last.revision);
@@ -144,7 +144,7 @@ impl<'a> Operator<'a> {
             before.flows().tasks().of_instance(instance).filter(|task| task.spec() == target).collect();
         let [canary] = canaries[..] else { return };
         let site = self.world.sites.iter().find(|site| site.host.node == canary.node).unwrap();
-        if self.world.is_in_contact(site.host.site) && !self.world.had_legacy_rules() && instance != REPORT {
+        if self.world.is_in_contact(site.host.site) && instance != REPORT {
             let mut failures = site.task(instance).into_iter().flat_map(|task| &task.failures);
             let has_failed =
                 failures.any(|(revision, time)| *revision == canary.revision && time + REPORT_MS < site.host.unix_ms);
@@ -213,9 +213,6 @@ impl<'a> Operator<'a> {
         self.world.cluster = Cluster::restore(self.snapshot.clone(), self.world.now);
         super::pins::restore(self.world);
         for instance in self.instances.clone() {
-            if self.world.had_legacy_rules() {
-                self.allow_return_to(instance, 0);
-            }
             self.allow_older_values(instance);
         }
         for site in 0..self.world.sites.len() {
@@ -234,7 +231,6 @@ impl<'a> Operator<'a> {
     /// Starts an instance with random stored options.
     pub(super) fn start(&mut self, instance: &'static str) {
         let UpgradeOptions { batch, max_failures, min_ready_ms, .. } = self.random_options();
-        let has_freeze = self.world.state().level() >= longshore_wire::level::CATCH_UP_WAVES;
         let rollout_defaults = RolloutDefaults {
             batch: Some(batch),
             max_failures: Some(max_failures),
@@ -242,7 +238,7 @@ impl<'a> Operator<'a> {
             min_ready_ms,
             auto_rollback: Some(self.always_rolls_back),
             canary: self.world.random.one_in(8).then_some(Canary::Count(1)),
-            freeze: (has_freeze && self.world.random.one_in(8)).then(|| format!("{SITE_LABEL}=0")),
+            freeze: self.world.random.one_in(8).then(|| format!("{SITE_LABEL}=0")),
         };
         let mut spec = InstanceSpec {
             instance: instance.to_owned(),
@@ -267,8 +263,7 @@ impl<'a> Operator<'a> {
 
     pub(super) fn random_options(&mut self) -> UpgradeOptions {
         // The simulated processes crash before these times, and hang after them.
-        let has_min_ready = self.world.state().level() >= longshore_wire::level::MIN_READY;
-        let min_ready_times: &[_] = if has_min_ready { &[None, None, Some(7000), Some(9000)] } else { &[None] };
+        let min_ready_times = &[None, None, Some(7000), Some(9000)];
         let random = &mut self.world.random;
         let batch =
             random.pick(&[Batch::Percent(10), Batch::Count(1), Batch::Count(2), Batch::Count(3), Batch::Percent(100)]);

@@ -53,7 +53,7 @@ pub(super) fn check(world: &mut World) {
     let is_reported = process.age(worker.host.now) > REPORT_MS
         && worker.data[LEDGER].policy == DataPolicy::Keep
         && world.is_in_contact(site)
-        && world.has_all_protections(site);
+        && world.has_safe_defaults(site);
     let pins = &mut world.memory.pins;
     if let Some(home) = pins.home.take_if(|home| *home != site) {
         assert!(pins.is_given_up, "a task starts without its data: on site {site}, and not on {home}");

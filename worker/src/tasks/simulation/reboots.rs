@@ -65,7 +65,7 @@ pub(super) fn run_owner(world: &mut World) {
 /// Returns the command that starts a machine's next reboot, if that may begin.
 fn decide(world: &World, site: usize) -> Option<QueueCommand> {
     let (state, worker) = (world.state(), world.sites[site].host.node);
-    let mut due = state.queue().due(worker).into_iter();
+    let mut due = state.queue().due(state.nodes(), worker).into_iter();
     let entry = due.find(|entry| entry.target(worker).unwrap().phase == Phase::Waiting && entry.free_slots() > 0)?;
     if !world.sites[site].is_online() || state.nodes().node(worker)?.is_disconnected() {
         return None;
@@ -90,7 +90,7 @@ fn decide(world: &World, site: usize) -> Option<QueueCommand> {
 /// Returns the outcome of a machine's reboot, once it has one.
 fn judge(world: &World, site: usize) -> Option<QueueCommand> {
     let worker = world.sites[site].host.node;
-    let entry = *world.state().queue().due(worker).first()?;
+    let entry = *world.state().queue().due(world.state().nodes(), worker).first()?;
     let target = entry.target(worker)?;
     let Phase::Started(attempt) = target.phase else { return None };
     let before = target.machine.as_ref()?.health.as_ref()?;

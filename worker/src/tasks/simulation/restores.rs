@@ -31,6 +31,5 @@ fn lost_process(world: &World, site: usize) -> Option<TaskSpec> {
     let reported = task.machine.status(host.now).deployment?;
     let is_steady = reported.change.is_none() && reported.secrets_change.is_none() && process.replaced_at.is_none();
     let is_lost = world.state().nodes().is_lost_revision(task.machine.spec().revision);
-    (is_steady && is_lost && !task.machine.spec().exclusive && world.has_all_protections(site))
-        .then(|| process.spec.clone())
+    (is_steady && is_lost && !task.machine.spec().exclusive).then(|| process.spec.clone())
 }

@@ -13,7 +13,7 @@ use longshore_state::{
     Canary, Command, DesiredInstanceState, RolloutOverrides, RolloutState, SecretName, Update, UpgradeTarget, WhenLost,
     WindowChange,
 };
-use longshore_wire::level::{CURRENT, SAFE_CHANGES};
+use longshore_wire::level::CURRENT;
 use longshore_wire::task::{DesiredNodeState, RestartPolicy};
 
 /// The range of the number of commands and faults in a run.
@@ -87,9 +87,8 @@ fn maintain(operator: &mut Operator) {
 
 /// Deploys the first version with its secrets and labels, starts its instances, and lets them run for a while.
 fn start_app(operator: &mut Operator) {
-    let World { app, random, sites, .. } = &mut *operator.world;
+    let World { app, random, .. } = &mut *operator.world;
     app.has_health_check = random.one_in(2);
-    app.watches_files = sites.iter().all(|site| site.host.level >= SAFE_CHANGES);
     app.restart = random.pick(&[RestartPolicy::Always, RestartPolicy::OnFailure]);
     let workers_per_site = random.pick(&[1, 1, 2, 3]);
     operator.deploy(Contents::FIRST);
@@ -263,7 +262,7 @@ fn inject_fault(world: &mut World) {
     match world.random.below(16) {
         14 | 15 => crash_once(world, site),
         12 | 13 if !world.sites[site].host.has_runtime => world.repair_runtime(site),
-        12 | 13 if world.has_all_protections(site) => {
+        12 | 13 => {
             world.trace(format_args!("fault: site {site} reboots without its runtime"));
             world.restart(site, Site::reboot_without_runtime);
         }

@@ -11,7 +11,6 @@ use super::world::World;
 use longshore_state::queue::TargetState;
 use longshore_state::{Instance, Rollout, RolloutState, Task};
 use longshore_wire::deployment::{Change, NO_SECRET_VALUE, Phase};
-use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::task::TaskState;
 
 /// The world has settled if nothing is in progress at two checks this far apart. It is longer than a trial.
@@ -43,7 +42,7 @@ fn is_settled(world: &World, site: &Site) -> bool {
             return record.is_done() || world.state().flows().resolver().secret_error(record).is_some();
         };
         let Some(reported) = record.current_status().and_then(|status| status.deployment.as_ref()) else {
-            return site.host.level < SAFE_CHANGES && record.state() != TaskState::Stopping;
+            return false;
         };
         let is_in_progress = |change: &Change| match change.phase {
             Phase::Staged | Phase::Due => {
@@ -89,7 +88,7 @@ fn is_rolling_out(world: &World) -> bool {
 }
 
 fn awaits_reboot(world: &World, site: &Site) -> bool {
-    let due = world.state().queue().due(site.host.node);
+    let due = world.state().queue().due(world.state().nodes(), site.host.node);
     let has_started = due.iter().any(|entry| entry.counts[TargetState::Started] > 0);
     let lacks_secret = |task: &super::task::Task| {
         task.process.is_some() && task.machine.spec().secrets.values().any(|version| *version == NO_SECRET_VALUE)

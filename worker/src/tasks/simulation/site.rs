@@ -14,7 +14,6 @@ use longshore_wire::Runtime;
 use longshore_wire::data::{DataContents, DataPolicy};
 use longshore_wire::deployment::Deployment;
 use longshore_wire::heartbeat::LeaseGrant;
-use longshore_wire::level::CURRENT;
 use longshore_wire::task::{DesiredNodeState, NodeState, TaskSpec, TaskStatus};
 use longshore_wire::worker::Report;
 use longshore_wire::{Digest, Labels, NodeId, TaskId};
@@ -31,8 +30,6 @@ pub(super) enum Message {
     Labels(Arc<Labels>),
     /// A deployment, and the versions of the secret values that accompany it.
     Deploy(Box<Deployment>, Vec<u64>),
-    /// The same for a worker of 0.4.2.
-    Start(Box<TaskSpec>, Vec<u64>),
     SetState(DesiredNodeState),
     Stop(TaskId),
     /// Downloads the archive with this digest, unless the worker has it.
@@ -84,21 +81,9 @@ pub(super) struct Site {
 }
 
 impl Host {
-    /// A worker of an earlier release is the current task machine, without the fields that its release lacks.
-    const fn ignore_newer_fields(&self, spec: &mut TaskSpec) {
-        if self.level < CURRENT {
-            spec.long_running = false;
-            spec.data.chosen_revision = 0;
-        }
-    }
-
     fn status_of(&self, task: &Task) -> TaskStatus {
         let mut status = task.machine.status(self.now);
-        if self.level < CURRENT
-            && let Some(deployment) = &mut status.deployment
-        {
-            deployment.verdict = None;
-        } else if task.process.as_ref().is_some_and(|process| process.spec.instance == LEDGER)
+        if task.process.as_ref().is_some_and(|process| process.spec.instance == LEDGER)
             && task.machine.spec().data.policy != DataPolicy::Scratch
             && let Some(deployment) = &mut status.deployment
         {
@@ -167,27 +152,17 @@ impl Site {
         let now = self.host.now;
         match message {
             Message::Labels(labels) => self.host.labels = labels,
-            Message::Deploy(mut deployment, values) => {
-                self.host.ignore_newer_fields(&mut deployment.spec);
-                deployment.min_ready_ms.take_if(|_| self.host.level < CURRENT);
+            Message::Deploy(deployment, values) => {
                 let id = deployment.spec.task.clone();
                 let task = self.tasks.entry(id).or_insert_with(|| Task::new(TaskMachine::new((*deployment).clone())));
                 task.stored_values.extend(values);
                 task.deploy((*deployment).clone(), now);
                 let lineage = self.data.get(&deployment.spec.instance).and_then(|data| data.lineage.as_ref());
-                if self.host.level == CURRENT
-                    && task.machine.specs.may_inherit(&deployment)
+                if task.machine.specs.may_inherit(&deployment)
                     && let Some(lineage) = lineage
                 {
                     task.machine.specs.inherit_last_good(lineage, &deployment);
                 }
-            }
-            Message::Start(mut spec, values) => {
-                self.host.ignore_newer_fields(&mut spec);
-                let task = self.tasks.entry(spec.task.clone());
-                let task = task.or_insert_with(|| Task::new(TaskMachine::from_start((*spec).clone())));
-                task.stored_values.extend(values);
-                task.machine.start(*spec, now);
             }
             Message::SetState(desired) => self.desired_state = desired,
             Message::Stop(id) => {

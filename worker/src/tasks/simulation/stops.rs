@@ -69,7 +69,7 @@ fn expect(world: &World, till: &Instance, tried: Option<&Rollout>, site: usize) 
     let process = process(world, site, TILL).filter(|it| it.is_working(host.now) && it.age(host.now) > REPORT_MS)?;
     let record = world.state().flows().tasks().at(TILL, host.node)?;
     let version = process.spec.version;
-    if !world.has_all_protections(site) || !world.is_in_contact(site) || record.version != version || !record.assigned {
+    if !world.is_in_contact(site) || record.version != version || !record.assigned {
         return None;
     }
     let is_frozen = till.change_freeze.is_none() && till.freeze().matches(world.state().nodes().node(host.node)?);

@@ -416,11 +416,7 @@ impl Task {
         let mut desired = run.desired_state();
         // A guard retains its lease when a restarted worker has none.
         desired.lease = desired.lease.max(process.desired.lease);
-        if process.is_working(now)
-            && desired.stop.is_some()
-            && !self.machine.process.is_finished()
-            && host.level >= longshore_wire::level::SAFE_CHANGES
-        {
+        if process.is_working(now) && desired.stop.is_some() && !self.machine.process.is_finished() {
             let successor = self.prepare(self.machine.spec(), host, app);
             self.transitions.push_back(Transition::Replacing(successor.map(drop)));
         }

@@ -65,7 +65,6 @@ impl fmt::Display for Message {
                 write!(f, "{}", if window.is_some() { ", window" } else { "" })?;
                 write!(f, "{}", if trial.is_some() { ", trial" } else { "" })
             }
-            Self::Start(spec, _) => write!(f, "{}@{} v{} {:?}", spec.task, spec.revision, spec.version, spec.secrets),
             Self::Fetch(digest) => write!(f, "a request to download archive {}", digest.0[0]),
             other => write!(f, "{other:?}"),
         }

@@ -12,7 +12,7 @@ use super::{interruptions, reboots, stops, trace};
 use longshore_state::reconcile::{Reconciliation, Step, StepKey};
 use longshore_state::{Command, Outcome, State};
 use longshore_wire::NodeId;
-use longshore_wire::level::CURRENT;
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::task::{NodeState, TaskStatus};
 use longshore_wire::worker::Report;
 use std::fmt;
@@ -94,17 +94,10 @@ impl World {
         &self.cluster.state
     }
 
-    /// Whether both the cluster and this site's worker have been of the current release throughout.
-    pub(super) fn has_all_protections(&self, site: usize) -> bool {
-        !self.had_legacy_rules() && !self.is_below_level(site, CURRENT)
-    }
-
-    pub(super) fn had_legacy_rules(&self) -> bool {
-        self.coverage.excludes(Exclusion::OlderCluster, self.memory.had_legacy_rules)
-    }
-
-    pub(super) fn is_below_level(&self, site: usize, level: u32) -> bool {
-        self.coverage.excludes(Exclusion::OlderWorker, self.sites[site].host.level < level)
+    /// Whether the cluster and this site's worker have had the safe defaults throughout.
+    pub(super) fn has_safe_defaults(&self, site: usize) -> bool {
+        let is_older = self.memory.began_at_floor || self.sites[site].host.level < SAFE_DEFAULTS;
+        !self.coverage.excludes(Exclusion::OlderRelease, is_older)
     }
 
     /// Whether a site has been connected for long enough to have reported.
@@ -334,10 +327,6 @@ impl World {
                 }
                 Step::Stop(task, ..) => Message::Stop(task),
                 Step::DropArchives(digests) => Message::DropArchives(digests),
-                Step::Start(spec) => {
-                    let values = state.flows().resolver().secrets_to_send(&spec, node.id, &node.credential).unwrap();
-                    Message::Start(spec, values.iter().map(|value| value.version).collect())
-                }
                 Step::SetState(desired) => Message::SetState(desired),
             };
             invariants::erased_value_is_not_sent(&message, &self.app, &self.coverage);

@@ -95,7 +95,7 @@ pub(super) fn remove(dir: &Path) -> io::Result<()> {
     task_file.and(rendered)
 }
 
-/// Persists a stop command, so that a delayed start command cannot start this revision again.
+/// Persists a stop command, so that a delayed deployment cannot start this revision again.
 pub(super) fn persist_stop(dir: &Path, epoch: Epoch, revision: u64) -> io::Result<()> {
     if was_stopped(dir, epoch, revision) {
         return Ok(());

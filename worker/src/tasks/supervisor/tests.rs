@@ -8,7 +8,7 @@ use super::*;
 use crate::tasks::process::{self, signal_process};
 use crate::testing::with_settings;
 use crate::testing::{context, eventually};
-use longshore_wire::Digest;
+use longshore_wire::deployment::Deployment;
 use longshore_wire::task::{Limits, Ready, RestartPolicy, TaskSpec, TaskState};
 use rustix::process::Signal;
 use std::fs;
@@ -57,7 +57,8 @@ impl Fixture {
     }
 
     async fn start_task(&self, spec: &TaskSpec) -> Result<(), Failure> {
-        self.submit(WorkerCommand::Start(Box::new(spec.clone()))).await
+        let deployment = Deployment { restart_revision: spec.revision, ..spec.clone().into() };
+        self.submit(WorkerCommand::Deploy(Box::new(deployment))).await
     }
 
     async fn wait_for_state(&self, state: TaskState) -> TaskStatus {
@@ -243,12 +244,11 @@ async fn old_scratch_directories_of_stopped_tasks_are_removed() {
 }
 
 #[tokio::test]
-async fn invalid_start_command_is_rejected_or_fails_the_task() {
+async fn invalid_deployment_is_rejected_or_fails_the_task() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = Fixture::start(dir.path(), "true").await;
     let rejection_code = async |spec: TaskSpec| fixture.start_task(&spec).await.unwrap_err().code;
     assert_eq!(rejection_code(TaskSpec { task: TaskId("../x".into()), ..fixture.spec.clone() }).await, Code::Invalid);
-    assert_eq!(rejection_code(TaskSpec { digest: Digest([1; 32]), ..fixture.spec.clone() }).await, Code::NotFound);
     for (revision, entry, runtime) in
         [(1, "../sh", "exec"), (2, "./absent", "exec"), (3, "./app.json", "exec"), (4, "./run.sh", "troy")]
     {

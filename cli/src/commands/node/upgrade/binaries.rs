@@ -94,7 +94,7 @@ pub(super) async fn upload_probe(remote: &Remote) -> anyhow::Result<UploadedFile
 
 /// Extracts a node's architecture from the error with which it rejected a file.
 pub(super) fn arch_from_rejection(error: &NodeError) -> Option<String> {
-    longshore_wire::replay::wrong_binary_arch(&error.detail).map(str::to_owned)
+    longshore_wire::upgrade::wrong_binary_arch(&error.detail).map(str::to_owned)
 }
 
 /// Returns the CPU architecture in an ELF header, or `None` if it is not ELF or the architecture is unknown.

@@ -10,7 +10,7 @@ use longshore_config::Overlay;
 use longshore_http::{Input, Problem};
 use longshore_state::queue::SEALED_PLACEHOLDER;
 use longshore_wire::maintenance::WorkerSettings;
-use longshore_wire::{Code, Failure, RequestId, class, decode, level};
+use longshore_wire::{Code, Failure, RequestId, class, decode};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -21,9 +21,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn settings(api: Api, input: Input<1>) -> Result<nodes::WorkerSettings, Problem> {
     let state = input.extension::<Site>().view(api.read_best_effort().await);
     let worker = find_worker(&state, &input.path[0])?;
-    if worker.supported_level() < level::MAINTENANCE {
-        return Err(Failure::new(Code::Unsupported, "the worker needs release 0.7.0 or later").into());
-    }
     let mut stored = BTreeMap::new();
     for setting in state.queue().overlays().of(worker.id) {
         stored.insert(setting.key.clone(), Overlay::abbreviate(&setting.key, &setting.value).to_owned());

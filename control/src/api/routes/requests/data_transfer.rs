@@ -20,7 +20,7 @@ use longshore_wire::data::DataFilter;
 use longshore_wire::data_transfer::{DataLoad, DataSave, DataTransfer, Export, Loaded, SaveMode, TransferProgress};
 use longshore_wire::file::FileContent;
 use longshore_wire::job::handler;
-use longshore_wire::{Code, Failure, NodeId, decode_all, encode, level};
+use longshore_wire::{Failure, NodeId, decode_all, encode};
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,11 +82,6 @@ async fn load(api: Api, input: Input<0, (), LoadData>) -> LinesResponse<Transfer
     let worker = find_worker(&view, &node)?;
     let lookup = WorkloadLookup { api: &api, state: &state, view: &view, worker, caller: &caller, timeout };
     let workload = lookup.resolve_for_load(&instance, app.as_deref()).await?;
-    if workload.keep_owners && worker.supported_level() < level::COMPOSE {
-        let message =
-            format!("worker '{}' would lose the owners of a Compose project's files; upgrade it", worker.name);
-        return Err(Failure::new(Code::Unsupported, message).into());
-    }
     // This handle keeps the tar on this node until the response ends.
     let cached_file = match content {
         Some(content) => Some(api.files.get(content).await?),

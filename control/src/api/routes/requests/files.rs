@@ -15,9 +15,8 @@ use longshore_http::{ClientConnection, Input, Problem};
 use longshore_state::NewEvent;
 use longshore_wire::file::{FileContent, FileProgress, FileWrite};
 use longshore_wire::job::handler;
-use longshore_wire::level::DURABLE_WORKERS;
 use longshore_wire::{NodeId, decode_all, encode, shorten};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
 use tokio_util::io::StreamReader;
@@ -30,8 +29,6 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const MAX_DISCONNECT_TIME: Duration = Duration::from_secs(300);
 /// The audit log truncates paths and the selector to this many bytes.
 const MAX_LOGGED_BYTES: usize = 512;
-const OLD_WORKER_WARNING: &str =
-    "this worker does not preserve the mode and owner of a file that it replaces; upgrade it";
 
 /// Stores the request body as a file on this control node, and returns its hash and size.
 pub(super) async fn upload(api: Api, input: Input<0, (), Body>) -> Result<UploadedFile, Problem> {
@@ -76,8 +73,6 @@ pub(super) async fn send(api: Api, input: Input<0, (), SendFile>) -> LinesRespon
     let content = content.map(|content| FileContent { holder: api.node_id, ..content });
     let SendFile { to: path, name, size, mode, keep_mode, owner, .. } = request;
     let write = FileWrite { path, name, size, mode, keep_mode, owner, content };
-    let is_old = |id: &NodeId| state.nodes().node(*id).is_some_and(|node| node.supported_level() < DURABLE_WORKERS);
-    let old_workers: HashSet<NodeId> = targets.iter().map(|(id, _)| *id).filter(is_old).collect();
     let (timeout, away) = match cached_file {
         Some(_) => (TRANSFER_TIMEOUT, Some(timeout.min(MAX_DISCONNECT_TIME))),
         None => (timeout, None),
@@ -95,11 +90,7 @@ pub(super) async fn send(api: Api, input: Input<0, (), SendFile>) -> LinesRespon
     let names = targets.into_iter().collect::<HashMap<NodeId, String>>();
     let lines = responses.map(move |part| {
         let _retained = &cached_file;
-        progress_line(
-            &part,
-            names.get(&part.worker).map(String::as_str),
-            old_workers.contains(&part.worker).then_some(OLD_WORKER_WARNING),
-        )
+        progress_line(&part, names.get(&part.worker).map(String::as_str))
     });
     Ok(stream_lines(&api, count, lines))
 }
@@ -111,7 +102,7 @@ pub(super) fn worker_rate(per_worker: Option<u64>, total: Option<u64>, concurren
 }
 
 /// Converts a part of a worker's response to a progress line. Returns `None` if the part reports no progress.
-fn progress_line(part: &Part, name: Option<&str>, warning: Option<&str>) -> Option<FileLine> {
+fn progress_line(part: &Part, name: Option<&str>) -> Option<FileLine> {
     let mut line = FileLine { result: pending(part.worker, name), ..FileLine::default() };
     match &part.event {
         ResponseEvent::End(Err(failure)) => line.result = failed(line.result, failure),
@@ -123,7 +114,6 @@ fn progress_line(part: &Part, name: Option<&str>, warning: Option<&str>) -> Opti
             FileProgress::Written(path) => {
                 line.result = done(line.result);
                 line.path = Some(path);
-                line.warning = warning.map(str::to_owned);
             }
         },
     }
@@ -147,7 +137,7 @@ mod tests {
 
     #[test]
     fn each_worker_gets_one_final_line() {
-        let render = |event| json!(progress_line(&Part { worker: NodeId::from_u128(7), event }, Some("w1"), None));
+        let render = |event| json!(progress_line(&Part { worker: NodeId::from_u128(7), event }, Some("w1")));
         let progress = |steps: &[FileProgress]| Bytes::from(steps.iter().flat_map(encode).collect::<Vec<u8>>());
         let partial = FileProgress::Received(5);
         let written = FileProgress::Written("/srv/a".to_owned());

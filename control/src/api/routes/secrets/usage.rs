@@ -39,13 +39,13 @@ impl OutdatedIndex {
     }
 }
 
-/// Returns the names of the disconnected workers on which a task lacks the newest value of a secret, for any selector.
+/// Returns the names of the workers that take no changes now, and on which a task lacks the newest value of a secret.
 pub(super) fn unreached_workers(state: &State, secret: &SecretName) -> Vec<String> {
     let is_outdated = |worker: &NodeId| {
         let mut outdated =
             state.flows().tasks().on(*worker).flat_map(|task| state.flows().resolver().outdated_secrets(task));
         outdated.any(|outdated| outdated.newest.app == secret.app && outdated.newest.name == secret.name)
     };
-    let disconnected = state.nodes().workers().filter(|worker| worker.is_disconnected()).map(|worker| worker.id);
-    changes::sorted_names(state, disconnected.filter(is_outdated))
+    let unreached = state.nodes().workers().filter(|worker| !worker.takes_changes()).map(|worker| worker.id);
+    changes::sorted_names(state, unreached.filter(is_outdated))
 }

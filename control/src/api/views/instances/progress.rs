@@ -64,7 +64,7 @@ fn spec_rollout(state: &State, instance: &Instance, rollout: &Rollout) -> api::R
     }
     let freeze = instance.freeze();
     let connected =
-        state.flows().placed_tasks(instance).filter(|(_, node)| !node.is_disconnected() && !freeze.matches(node));
+        state.flows().placed_tasks(instance).filter(|(_, node)| node.takes_changes() && !freeze.matches(node));
     for change in connected.filter_map(|(task, _)| task.change()) {
         described.staged += usize::from(matches!(change.phase, Phase::Staged | Phase::Due));
         described.downloading += usize::from(change.phase == Phase::Downloading);
@@ -127,7 +127,7 @@ fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: i
             *if is_ready { &mut described.ready } else { &mut described.not_ready } += 1;
             described.complete += usize::from(task.has_completed());
         } else {
-            described.away += usize::from(node.is_disconnected());
+            described.away += usize::from(!node.takes_changes());
         }
     }
     described

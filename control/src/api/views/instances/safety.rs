@@ -5,11 +5,9 @@ use crate::api::views::{changes, tasks};
 use longshore_api::instances as api;
 use longshore_state::{
     Command, DesiredInstanceState, Instance, RolloutOverrides, RolloutState, SecretRolloutKind, State, UpgradeOptions,
-    UpgradeTarget, WhenLost,
+    UpgradeTarget,
 };
 use longshore_wire::deployment::Phase;
-use longshore_wire::level::SAFE_CHANGES;
-use longshore_wire::task::RestartPolicy;
 use std::collections::BTreeMap;
 
 /// Counts, for each secret, the instance's tasks that lack its newest value.
@@ -44,44 +42,6 @@ pub(super) fn failed_changes(state: &State, instance: &Instance) -> Option<api::
         rolled_back: task.change().is_some_and(|change| change.phase == Phase::RolledBack),
     });
     (!failed.is_empty()).then(|| api::FailedChanges { count: failed.len(), tasks: listed.collect() })
-}
-
-/// Describes the instance's workers that stop a task before its replacement is prepared, because their feature level is
-/// too low. Returns `None` if there are none.
-pub(super) fn unprotected_workers(state: &State, instance: &Instance) -> Option<api::UnprotectedWorkers> {
-    let workers = state.flows().placed_tasks(instance).map(|(_, node)| node);
-    let older = workers.filter(|node| node.supported_level() < SAFE_CHANGES);
-    let mut nodes = changes::sorted_names(state, older.map(|node| node.id));
-    let count = nodes.len();
-    nodes.truncate(MAX_LISTED_WORKERS);
-    (count > 0).then(|| api::UnprotectedWorkers {
-        count,
-        nodes,
-        lacks: protections(state, instance),
-        cluster_level: false,
-    })
-}
-
-/// Returns the ways in which an up-to-date worker keeps a change from interrupting this instance's tasks, such as
-/// preparing the change first or waiting for the maintenance window.
-fn protections(state: &State, instance: &Instance) -> Vec<api::Protection> {
-    let mut protections = vec![api::Protection::Prepare];
-    let auto_rollback = instance.rollout_defaults.options().auto_rollback
-        || instance.rollout.as_ref().is_some_and(|rollout| rollout.options.auto_rollback);
-    if auto_rollback && instance.when_lost == WhenLost::Wait {
-        protections.push(api::Protection::LocalRollback);
-    }
-    if instance.window.is_some() {
-        protections.push(api::Protection::Window);
-    }
-    let version = state.flows().apps().get(&instance.app).and_then(|app| app.versions.get(&instance.version));
-    if let Some(flow) = version.and_then(|version| version.manifest.flows.get(&instance.flow))
-        && !flow.secrets.is_empty()
-        && (flow.settings.schedule.is_some() || flow.settings.restart == RestartPolicy::Never)
-    {
-        protections.push(api::Protection::RunToCompletion);
-    }
-    protections
 }
 
 /// Describes what a rollback would change. Returns `None` if there is nothing to roll back.

@@ -127,6 +127,7 @@ impl<'a> DataFinder<'a> {
             Some(node) if node.desired_state != DesiredNodeState::Ready => {
                 format!("after `longshore node ready {node_name}`")
             }
+            Some(node) if node.is_below_floor() => "when that worker has been upgraded".to_owned(),
             Some(node) if !node.is_disconnected() => "when that worker matches the flow and can run it".to_owned(),
             _ => "when that worker connects".to_owned(),
         };

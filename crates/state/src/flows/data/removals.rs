@@ -40,12 +40,6 @@ impl Removals<'_> {
         removals
     }
 
-    /// Whether a worker of release 0.1.0 may be notified of the app's removal, upon which it deletes all the app's
-    /// data.
-    pub fn may_delete_data(self, app: &str) -> bool {
-        self.apps.get(app).is_none() && self.of_app(app).last().is_some_and(|last| last.action == RemovalAction::Purge)
-    }
-
     /// Whether an operator removed this app. An app that is merely absent may have been deployed after a restored
     /// snapshot.
     pub fn was_removed(self, app: &str) -> bool {

@@ -83,7 +83,7 @@ impl<'a> ReplayRules<'a> {
 
     /// For a rollout that waits for `flow promote`: why its canaries no longer show that the target works; `None` if
     /// they still do.
-    pub(crate) fn canary_problem(self, instance: &Instance, rollout: &Rollout) -> Option<String> {
+    fn canary_problem(self, instance: &Instance, rollout: &Rollout) -> Option<String> {
         let tested: Vec<&Task> = self.tested_canaries(instance, rollout).collect();
         let others =
             self.flows.placed_tasks(instance).map(|(task, _)| task).filter(|task| task.spec() == rollout.spec());

@@ -111,31 +111,6 @@ impl ReplayRules<'_> {
             && (!self.flows.needs_restart(instance, task, &instance.specification(to))
                 || (needs_verifying() && !self.flows.specs().process_differs(instance, task.spec(), to)))
     }
-
-    /// Whether ending the current wave would change nothing, because the rollout waits for a window or a canary.
-    pub(crate) fn is_rollout_idle(self, instance: &Instance, rollout: &Rollout) -> bool {
-        if !instance.uses_window(rollout) && rollout.canary_phase != Some(CanaryPhase::Testing) {
-            return false;
-        }
-        let wave = self.next_wave(instance, rollout);
-        wave.is_waiting && wave.len() == 0 && wave.staged.is_empty() && wave.unchanged.is_empty()
-    }
-
-    /// Whether every connected worker has prepared the running rollout's target, and none is switching to it.
-    pub(crate) fn legacy_waits_for_window(self, instance: &Instance) -> bool {
-        let Some(rollout) = instance.running_rollout().filter(|rollout| instance.uses_window(rollout)) else {
-            return false;
-        };
-        let is_busy = |task: &Task| {
-            let is_preparing = rollout.has_staged(task) && task.phase() != Some(Phase::Staged);
-            // The worker has yet to evaluate a changed window.
-            let is_outdated =
-                rollout.has_staged(task) && task.current_status().is_none_or(|status| status.update < task.update);
-            is_preparing || is_outdated || rollout.is_in_wave(task)
-        };
-        self.is_rollout_idle(instance, rollout)
-            && self.flows.placed_tasks(instance).all(|(task, node)| node.is_disconnected() || !is_busy(task))
-    }
 }
 
 /// Decides what a rollout must do with each task.

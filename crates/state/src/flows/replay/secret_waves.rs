@@ -1,11 +1,10 @@
 //! The waves of a secret rollout at feature level 9.
 
 use super::WaveResult;
-use crate::flows::record::{DesiredInstanceState, Instance};
-use crate::flows::replay::{ReplayCommands, ReplayRules};
+use crate::flows::record::Instance;
+use crate::flows::replay::ReplayCommands;
 use crate::flows::rollout::RolloutState;
 use crate::flows::tasks::Task;
-use crate::nodes::record::Node;
 use crate::outcome::ApplyContext;
 
 impl ReplayCommands<'_> {
@@ -46,21 +45,5 @@ impl ReplayCommands<'_> {
         }
         instance.secret_rollout = Some(current);
         self.flows.instances.modify(&instance.name.clone(), |stored| *stored = instance);
-    }
-}
-
-impl ReplayRules<'_> {
-    /// Whether a task that has missed a secret rollout must get its values now.
-    pub(crate) fn must_catch_up_secrets(self, instance: &Instance, task: &Task, node: &Node) -> bool {
-        let is_left_to_rollout = instance.secret_rollout.as_ref().is_some_and(|last| match last.rollout.state {
-            RolloutState::Running => true,
-            // A later put that has failed must not leave an erased value in use.
-            RolloutState::Failed => !self.flows.resolver().has_erased_secret(task) && !last.kind.erases(),
-            RolloutState::Complete => false,
-        });
-        !is_left_to_rollout
-            && !node.is_disconnected()
-            && instance.desired_state == DesiredInstanceState::Running
-            && self.flows.resolver().awaits_secrets(task)
     }
 }

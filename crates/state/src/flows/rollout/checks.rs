@@ -145,6 +145,13 @@ impl Flows {
                 task.id, node.name
             ));
         }
+        let mut replaced = self.placed_tasks(instance).filter(|(task, _)| !placement.is_compatible(task));
+        if let Some((task, node)) = replaced.find(|(_, node)| self.nodes().passes_by(node) && placement.matches(node)) {
+            return Some(format!(
+                "task {} must stop for this change, and its worker '{}' could not start it again; upgrade that worker first",
+                task.id, node.name
+            ));
+        }
         let mut desired_count = target.on.task_count().unwrap_or(1);
         if let Some(label) = &target.per {
             let groups = self.grouping().groups_with_workers(&placement.target);

@@ -86,7 +86,8 @@ impl<'a> TargetPlacement<'a> {
     }
 
     pub(crate) fn is_available(&self, flows: &Flows, node: &Node) -> bool {
-        node.accepts_tasks()
+        node.is_ready()
+            && !flows.nodes().passes_by(node)
             && self.is_supported_by(node)
             && node.has_runtime(self.runtime)
             && self.matches(node)
@@ -200,7 +201,8 @@ impl<'a> Moves<'a> {
                 let active = self
                     .flows
                     .placed_tasks(instance)
-                    .filter(|(task, node)| node.accepts_tasks() && !task.state().is_final());
+                    .filter(|(_, node)| node.is_ready() && !self.flows.nodes().passes_by(node))
+                    .filter(|(task, _)| !task.state().is_final());
                 let (count, held) =
                     active.fold((0, 0), |(count, held), (task, _)| (count + 1, held + task.held_partitions().count()));
                 (held + self.flows.tasks.free_partitions(instance).len()).saturating_sub(count)

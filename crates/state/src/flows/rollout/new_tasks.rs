@@ -101,7 +101,7 @@ impl NewTasks<'_> {
     pub(crate) fn expire_stopped_tasks(self, instance: &mut Instance) {
         let freeze = instance.freeze();
         Arc::make_mut(&mut instance.stopped_tasks).retain(|worker, _| {
-            self.nodes.node(*worker).is_some_and(|node| freeze.matches(node) || !node.accepts_tasks())
+            self.nodes.node(*worker).is_some_and(|node| freeze.matches(node) || !node.is_ready())
                 || self.tasks.at(&instance.name, *worker).is_some()
         });
     }

@@ -15,7 +15,6 @@ use crate::secrets::{SecretName, SecretVersion, Secrets};
 use longshore_wire::deployment::{Deployment, NO_SECRET_VALUE};
 use longshore_wire::level::KEPT_TASKS;
 use longshore_wire::secret::split_declared;
-use longshore_wire::task::TaskSpec;
 use longshore_wire::{Code, Failure, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,25 +82,7 @@ impl<'a> SecretResolver<'a> {
         })
     }
 
-    /// The stored secret values that a task specification refers to, for a worker with this credential.
-    ///
-    /// # Errors
-    /// If the worker may not receive them, or the task has changed since the specification was built.
-    pub fn secrets_to_send(
-        self,
-        spec: &TaskSpec,
-        worker: NodeId,
-        credential: &str,
-    ) -> Result<Vec<&'a SecretVersion>, Failure> {
-        let task = self
-            .tasks
-            .get(self.nodes, &spec.task)
-            .filter(|task| task.node == worker && self.task_secrets(task) == spec.secrets);
-        let found = self.resolve_secrets(task.ok_or_else(secrets_modified)?).into_iter().filter_map(|(_, found)| found);
-        found.map(|stored| self.check_recipient(stored, worker, credential).map(|()| stored)).collect()
-    }
-
-    /// Like [`Self::secrets_to_send`], for a deployment. Each value comes with the name that the flow declares.
+    /// The stored values that a deployment refers to, each with the name that the flow declares.
     ///
     /// # Errors
     /// If the worker may not receive them, or the task has changed since the deployment was built.

@@ -5,7 +5,7 @@
 
 use crate::flows::Flows;
 use crate::flows::deployments::SecretUpdate;
-use crate::flows::record::Instance;
+use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::replay::WaveResult;
 use crate::flows::rollout::{Rollout, RolloutState, Turn};
 use crate::flows::tasks::Task;
@@ -395,6 +395,21 @@ impl Flows {
             self.tasks.insert(task);
         }
         is_any_waiting
+    }
+
+    /// Whether a task that has missed a secret rollout must get its values now.
+    pub(crate) fn must_catch_up_secrets(&self, instance: &Instance, task: &Task, node: &Node) -> bool {
+        let is_left_to_rollout = instance.secret_rollout.as_ref().is_some_and(|last| match last.rollout.state {
+            RolloutState::Running => true,
+            // A later put that has failed must not leave an erased value in use.
+            RolloutState::Failed => !self.resolver().has_erased_secret(task) && !last.kind.erases(),
+            RolloutState::Complete => false,
+        });
+        !is_left_to_rollout
+            && !node.is_disconnected()
+            && !self.nodes().passes_by(node)
+            && instance.desired_state == DesiredInstanceState::Running
+            && self.resolver().awaits_secrets(task)
     }
 
     /// The reason why a running secret rollout cannot proceed at the moment, if any.

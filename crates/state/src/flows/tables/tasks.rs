@@ -106,7 +106,7 @@ impl Tasks {
     }
 
     /// The tasks on a worker that must stop and are absent from its report, with their revisions. The worker's proxy
-    /// must exclude those for which a start command is still in flight.
+    /// must exclude those for which a deployment is still in flight.
     pub fn ended_on(&self, worker: NodeId, reported: &[TaskStatus]) -> Vec<(TaskId, u64)> {
         let ended = self.on(worker).filter(|task| task.must_stop());
         // After a restore, the task may still be running under an id with the worker's earlier short id.

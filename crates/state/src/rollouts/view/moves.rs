@@ -41,9 +41,8 @@ impl<'a> RolloutView<'a> {
             is_replaced
                 && !self.has_target_work(task.running_spec())
                 && is_up(task)
-                && !node.is_disconnected()
+                && node.takes_changes()
                 && !flows.verdicts().of(task).is_failing()
-                && flows.nodes().can_stage(node.id)
                 && placement.is_supported_by(node)
         });
         candidates.min_by_key(|(task, _)| !has_been_sent(task, rollout))

@@ -9,7 +9,6 @@ use crate::rollouts::planner::Position;
 use crate::rollouts::stage::{Attempt, Skip, Stage};
 use crate::timers::Timers;
 use longshore_wire::NodeId;
-use longshore_wire::level::VALUE_WAVES;
 use longshore_wire::verdict::Verdict;
 
 impl RolloutView<'_> {
@@ -19,9 +18,9 @@ impl RolloutView<'_> {
             Some(_) => flows.resolver().awaits_secrets(task),
             // A fix also reaches a broken task that was offline until its rollout had failed.
             None if flows.verdicts().fails_with_values(task) && self.waves.is_none() => {
-                flows.resolver().awaits_secrets(task) && !node.is_disconnected()
+                flows.resolver().awaits_secrets(task) && node.takes_changes()
             }
-            None => flows.replay().must_catch_up_secrets(self.instance, task, node),
+            None => flows.must_catch_up_secrets(self.instance, task, node),
         };
         if is_due && (!self.holds_values_back(task) || flows.resolver().has_erased_secret(task)) {
             Need::Change
@@ -38,8 +37,7 @@ impl RolloutView<'_> {
         let is_held = self.is_replacing_erased()
             || self.awaits_other_trial(task)
             || last.is_some_and(|it| it.rollout.state == RolloutState::Failed);
-        ((is_held && self.state.level() >= VALUE_WAVES) || self.halt().is_some())
-            && !self.state.flows.verdicts().fails_with_values(task)
+        (is_held || self.halt().is_some()) && !self.state.flows.verdicts().fails_with_values(task)
     }
 
     /// See [`Input::halt`](crate::rollouts::planner::Input::halt). A revocation has done its work without those tasks.
@@ -90,7 +88,7 @@ impl RolloutView<'_> {
 
     pub(super) fn is_catching_up_secrets(&self, task: &Task, node: &Node) -> bool {
         let flows = &self.state.flows;
-        flows.replay().must_catch_up_secrets(self.instance, task, node)
+        flows.must_catch_up_secrets(self.instance, task, node)
             && !self.holds_values_back(task)
             && flows.catch_ups().halted_rollout(self.instance, RolloutSubject::Secrets).is_none()
     }
@@ -99,7 +97,7 @@ impl RolloutView<'_> {
     fn is_replacing_erased(&self) -> bool {
         let flows = &self.state.flows;
         let has_erased =
-            |(task, node): (&Task, &Node)| !node.is_disconnected() && flows.resolver().has_erased_secret(task);
+            |(task, node): (&Task, &Node)| node.takes_changes() && flows.resolver().has_erased_secret(task);
         self.is_revoking() && *self.has_erased.get_or_init(|| flows.placed_tasks(self.instance).any(has_erased))
     }
 
@@ -108,7 +106,7 @@ impl RolloutView<'_> {
         let flows = &self.state.flows;
         let is_outside_wave = |(other, node): &(&Task, &Node)| {
             flows.verdicts().is_trying_values(other)
-                && !node.is_disconnected()
+                && node.takes_changes()
                 && (self.turn(other).is_none() || flows.resolver().awaits_secrets(other))
         };
         let find =

@@ -8,18 +8,17 @@ use crate::nodes::record::Node;
 use crate::rollouts::planner::Position;
 use crate::rollouts::stage::is_kept_since;
 use crate::rollouts::switch_policy;
-use crate::timers::Timers;
 use longshore_wire::deployment::Phase;
 use longshore_wire::task::TaskState;
 use longshore_wire::verdict::Cause;
 
 impl RolloutView<'_> {
-    pub(super) fn spec_need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
+    pub(super) fn spec_need(&self, task: &Task, node: &Node) -> Need {
         let turn = self.turn(task);
         let need = match self.rollout {
             _ if turn.is_some() => Need::Sent,
             Some(rollout) => self.rollout_need(rollout, task),
-            None => self.catch_up_need(task, node, timers),
+            None => self.catch_up_need(task, node),
         };
         let would_switch = match need {
             Need::Change | Need::Restart => true,
@@ -62,7 +61,7 @@ impl RolloutView<'_> {
         *self.has_earlier_adoption.get_or_init(|| {
             let mut tasks = self.state.flows.placed_tasks(self.instance);
             tasks.any(|(task, node)| {
-                !node.is_disconnected() && (may_begin(task) || (task.is_adopting() && !is_in_wave(task)))
+                node.takes_changes() && (may_begin(task) || (task.is_adopting() && !is_in_wave(task)))
             })
         })
     }
@@ -111,7 +110,7 @@ impl RolloutView<'_> {
         if runs_target { Need::Unstage } else { Need::Change }
     }
 
-    fn catch_up_need(&self, task: &Task, node: &Node, timers: &mut Timers) -> Need {
+    fn catch_up_need(&self, task: &Task, node: &Node) -> Need {
         if task.spec() == self.to {
             let is_watched = task.deployment.as_ref().is_some_and(|record| record.catch_up.is_some());
             return match self.waves {
@@ -125,15 +124,14 @@ impl RolloutView<'_> {
         if was_tried && self.to < task.spec() {
             return Need::Nothing;
         }
-        if node.is_disconnected() || !self.placement().is_some_and(|it| it.keeps(&self.state.flows, task, node)) {
+        if !node.takes_changes() || !self.placement().is_some_and(|it| it.keeps(&self.state.flows, task, node)) {
             return Need::Nothing;
         }
         // What a failed or unpromoted rollout has changed stays until the operator decides, and so does what a failed
         // rollback has not reached.
         if let Some(rollout) = self.instance.unfinished_rollout().filter(|rollout| !rollout.is_retry) {
             let is_of_series = task.turn_since(RolloutSubject::Spec, rollout.first_revision).is_some();
-            let is_cut_off = switch_policy::is_cut_off(&self.state.flows, task, node, timers);
-            if (is_of_series || [task.spec(), self.to].contains(&rollout.spec())) && !is_cut_off {
+            if is_of_series || [task.spec(), self.to].contains(&rollout.spec()) {
                 return Need::Nothing;
             }
         }
@@ -155,7 +153,7 @@ impl RolloutView<'_> {
             && !is_kept_since(task, task.attempt().max(rollout.first_revision))
             && secrets_revision(task).is_none_or(|revision| revision <= task.attempt());
         let has_stragglers =
-            || self.state.flows.catch_ups().stragglers(self.instance).any(|(_, node)| !node.is_disconnected());
+            || self.state.flows.catch_ups().stragglers(self.instance).any(|(_, node)| node.takes_changes());
         if !has_passed
             || !is_own_process
             || (self.rollout.is_none() && !self.has_stragglers.get_or_init(has_stragglers))

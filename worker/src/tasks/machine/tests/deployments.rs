@@ -384,19 +384,14 @@ fn earlier_release_sees_the_active_version_under_the_revision_that_requested_it(
     site.deploy(deployment(1, 3));
     site.deploy(in_window(deployment(2, 5)));
     assert_eq!(reload(&site.machine).status(0).revision, 5);
-    for mut machine in [fall_back(&site.machine), site.machine.clone()] {
-        machine.start(deployment(2, 5).spec, 0);
-        assert_eq!((machine.status(0).revision, machine.status(0).deployment), (3, None));
-        assert!(stop_deadlines(&machine).is_some(), "a start command makes the pending change");
-    }
-    site.deploy(deployment(1, 6));
     let mut machine = fall_back(&site.machine);
-    machine.start(deployment(1, 6).spec, 0);
+    assert_eq!((machine.status(0).revision, machine.spec().version), (3, 1));
+    machine.deploy(deployment(1, 6), 0);
     assert_eq!((machine.status(0).revision, stop_deadlines(&machine)), (6, None));
 }
 
 #[test]
-fn task_of_a_start_command_is_protected_by_its_first_deployment() {
+fn task_of_an_earlier_release_is_protected_by_its_first_deployment() {
     let mut site = Site::new(deployment(1, 1));
     site.machine = started(deployment(1, 1).spec);
     site.wait(1000);

@@ -20,7 +20,7 @@ fn with_cron(cron: &str) -> TaskSpec {
 
 /// Returns a machine whose wall clock is one minute past `START_MS`, and that has not run yet.
 fn idle_task(spec: TaskSpec) -> TaskMachine {
-    let mut machine = TaskMachine::from_start(spec);
+    let mut machine = TaskMachine::known(spec);
     assert!(!runs_at(&mut machine, START_MS + MINUTE_MS));
     machine
 }
@@ -70,7 +70,7 @@ fn an_interval_follows_a_correction_of_two_hours_and_waits_out_a_small_one() {
 
 #[test]
 fn a_fixed_time_runs_if_the_schedule_began_under_a_clock_that_was_ahead() {
-    let mut machine = TaskMachine::from_start(with_cron("0 3 * * *"));
+    let mut machine = TaskMachine::known(with_cron("0 3 * * *"));
     let times = [4 * HOUR_MS, 2 * HOUR_MS, 3 * HOUR_MS, 4 * HOUR_MS];
     assert_eq!(times.map(|time| runs_at(&mut machine, START_MS + time)), [false, false, true, false]);
 }
@@ -81,13 +81,13 @@ fn a_boot_with_an_unset_or_stale_clock_starts_no_nightly_run() {
     for (cron, boot_time) in
         [("0 3 * * *", MINUTE_MS), ("0 */12 * * *", MINUTE_MS), ("0 3 * * *", START_MS - 90 * DAY_MS)]
     {
-        let mut machine = TaskMachine::from_start(with_cron(cron));
+        let mut machine = TaskMachine::known(with_cron(cron));
         assert!(!runs_at(&mut machine, noon + MINUTE_MS));
         assert!(!runs_at(&mut machine, boot_time));
         assert!(!runs_at(&mut reload(&machine), noon + HOUR_MS), "{cron}");
         assert!(runs_at(&mut machine, noon + DAY_MS), "{cron}: a tick that was really missed still runs");
     }
-    let mut machine = TaskMachine::from_start(with_cron("0 3 * * *"));
+    let mut machine = TaskMachine::known(with_cron("0 3 * * *"));
     assert_eq!([MINUTE_MS, 3 * HOUR_MS].map(|time| runs_at(&mut machine, time)), [false, false]);
     assert!(machine.status(0).message.unwrap().to_string().contains("clock is not set"));
     assert!(!runs_at(&mut machine, noon));
@@ -132,9 +132,9 @@ fn ticks_during_a_run_or_a_pause_are_skipped() {
     machine.finish_run(exited(1), 0);
     assert!(!runs_at(&mut machine, START_MS + 2 * HOUR_MS + 1), "a failed run is not repeated either");
     assert_eq!(machine.status(0).schedule.unwrap().results[0].skipped, 1);
-    machine.start(TaskSpec { paused: true, update: 1, ..with_cron("0 * * * *") }, 0);
+    assign(&mut machine, TaskSpec { paused: true, update: 1, ..with_cron("0 * * * *") }, 0);
     assert!(!runs_at(&mut machine, START_MS + 3 * HOUR_MS));
-    machine.start(TaskSpec { update: 2, ..with_cron("0 * * * *") }, 0);
+    assign(&mut machine, TaskSpec { update: 2, ..with_cron("0 * * * *") }, 0);
     assert_eq!([3 * HOUR_MS + 1, 4 * HOUR_MS].map(|time| runs_at(&mut machine, START_MS + time)), [false, true]);
 }
 
@@ -157,7 +157,7 @@ fn an_upgrade_starts_no_run_and_keeps_the_results() {
     let mut machine = idle_task(with_cron("0 3 * * *"));
     assert!(runs_at(&mut machine, START_MS + 3 * HOUR_MS));
     for (revision, cron) in [(8, "0 3 * * *"), (9, "0 4 * * *")] {
-        machine.start(TaskSpec { revision, ..with_cron(cron) }, 0);
+        assign(&mut machine, TaskSpec { revision, ..with_cron(cron) }, 0);
         assert!(!runs_at(&mut machine, START_MS + 5 * HOUR_MS));
     }
     assert!(runs_at(&mut machine, START_MS + DAY_MS + 4 * HOUR_MS));
@@ -169,7 +169,7 @@ fn manual_request_during_a_run_waits_for_its_exit_and_runs_once() {
     let mut machine = idle_task(with_cron("0 * * * *"));
     machine.advance_schedule(START_MS + HOUR_MS);
     start(&mut machine, 0);
-    machine.start(TaskSpec { update: 5, run_request: 5, ..with_cron("0 * * * *") }, 0);
+    assign(&mut machine, TaskSpec { update: 5, run_request: 5, ..with_cron("0 * * * *") }, 0);
     assert!(!runs_at(&mut machine, START_MS + HOUR_MS));
     machine.finish_run(exited(0), 0);
     assert_eq!([1, 2].map(|time| runs_at(&mut machine, START_MS + HOUR_MS + time)), [true, false]);
@@ -219,7 +219,7 @@ fn task_whose_file_was_lost_during_a_run_keeps_to_its_schedule() {
     let spec = with_cron("0 * * * *");
     let orphan = TaskMachine::orphan(&spec.task, None, 0);
     let mut machine = TaskMachine { adoptable_revision: Some(spec.revision), ..orphan };
-    machine.start(spec, 0);
+    assign(&mut machine, spec, 0);
     machine.advance_schedule(START_MS + MINUTE_MS);
     assert_eq!(stop_deadlines(&machine), None, "the run is adopted");
     machine.finish_run(exited(0), 0);

@@ -28,7 +28,6 @@ impl Actor {
     ) -> Result<(), Failure> {
         self.context.fence.admit(epoch).await?;
         match command {
-            WorkerCommand::Start(spec) => return self.start_task(*spec, epoch, secrets).await,
             WorkerCommand::Deploy(deployment) => return self.deploy_task(*deployment, epoch, secrets).await,
             WorkerCommand::Stop { task, grace_ms, recorded_losses } => {
                 self.stop_task(&task, grace_ms, recorded_losses, epoch).await
@@ -46,20 +45,6 @@ impl Actor {
             }
         }
         Ok(())
-    }
-
-    /// Creates or updates a task from a start command, whose archive must be cached.
-    async fn start_task(&mut self, spec: TaskSpec, epoch: Epoch, secrets: Vec<SecretValue>) -> Result<(), Failure> {
-        self.check_spec(&spec)?;
-        if self.context.archives.find(spec.digest).is_none() {
-            return Err(Failure::new(Code::NotFound, format!("archive {} is not on this worker", spec.digest)));
-        }
-        if !spec.secrets.is_empty() {
-            self.store_secrets(&spec.task, secrets, secrets::versions([&spec])).await?;
-        }
-        let mut machine = self.known_machine(&spec, epoch).unwrap_or_else(|| TaskMachine::from_start(spec.clone()));
-        machine.start(spec, boot_ms());
-        self.commit(machine).await
     }
 
     /// Creates or updates a task from a deployment.

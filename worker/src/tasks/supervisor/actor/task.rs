@@ -154,7 +154,7 @@ impl Task {
     /// revision once it has that report.
     pub(super) fn update_fence(&self) {
         if let Some(socket) = &self.socket {
-            socket.state().set_revision(self.machine.acknowledged_revision());
+            socket.state().set_revision(self.machine.spec().revision);
         }
     }
 

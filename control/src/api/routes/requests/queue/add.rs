@@ -40,21 +40,22 @@ pub(super) async fn add(api: Api, input: Input<0, (), NewQueueEntry>) -> Result<
     let CallerName(who) = input.extension();
     let token = input.extension::<CallerToken>().digest;
     let site = input.extension::<Site>();
-    let NewQueueEntry { exec, file, configure, reboot, max_failures, expires, dry_run } = input.body;
-    if configure.is_some() || reboot.is_some() {
-        site.require_unrestricted("configure or reboot workers")?;
+    let NewQueueEntry { exec, file, configure, reboot, upgrade, max_failures, expires, dry_run } = input.body;
+    if configure.is_some() || reboot.is_some() || upgrade.is_some() {
+        site.require_unrestricted("configure, reboot or upgrade workers")?;
     }
     let ttl = parse_ttl(expires.as_deref())?;
     let state = site.view(api.read(Consistency::Linearizable).await?);
-    let Work { workers, action, batch, upload, sealed } = match (exec, file, configure, reboot) {
-        (Some(exec), None, None, None) => exec_work(&api, &site, &state, exec).await?,
-        (None, Some(file), None, None) if dry_run || file.sha256.is_some() => file_work(&api, &state, file)?,
-        (None, Some(_), None, None) => {
+    let Work { workers, action, batch, upload, sealed } = match (exec, file, configure, reboot, upgrade) {
+        (Some(exec), None, None, None, None) => exec_work(&api, &site, &state, exec).await?,
+        (None, Some(file), None, None, None) if dry_run || file.sha256.is_some() => file_work(&api, &state, file)?,
+        (None, Some(_), None, None, None) => {
             return Err(Problem::invalid("sha256: upload the file first, with PUT /v1/files"));
         }
-        (None, None, Some(configure), None) => maintenance::configure_work(&api, &state, configure).await?,
-        (None, None, None, Some(reboot)) => maintenance::reboot_work(&state, reboot)?,
-        _ => return Err(Problem::invalid("send one of exec, file, configure and reboot")),
+        (None, None, Some(configure), None, None) => maintenance::configure_work(&api, &state, configure).await?,
+        (None, None, None, Some(reboot), None) => maintenance::reboot_work(&state, reboot)?,
+        (None, None, None, None, Some(upgrade)) => maintenance::upgrade_work(&api, &state, upgrade)?,
+        _ => return Err(Problem::invalid("send one of exec, file, configure, reboot and upgrade")),
     };
     check_not_all_replaced(&state, &workers)?;
     let request = Arc::new(Request {

@@ -1,15 +1,17 @@
-//! Checks the requests of `node configure` and `node reboot`, and converts them to the queue's actions.
+//! Checks the requests of `node configure`, `node reboot` and `node upgrade --queue`, and converts them to the queue's actions.
 
 use super::add::{Work, resolve};
 use crate::api::Context;
 use crate::api::views::instances::options::parse_window;
+use crate::api::views::read::parse_field;
 use crate::api::views::targets::parse_batch;
-use longshore_api::queue::{Configure, Reboot};
+use longshore_api::queue::{Configure, Reboot, Upgrade};
 use longshore_api::requests::Batch;
 use longshore_config::Overlay;
 use longshore_http::Problem;
 use longshore_state::State;
 use longshore_state::queue::{Action, SEALED_PLACEHOLDER};
+use longshore_wire::file::FileContent;
 use longshore_wire::maintenance::RebootOptions;
 use longshore_wire::{NodeId, encode};
 use std::collections::BTreeMap;
@@ -44,6 +46,19 @@ pub(super) fn reboot_work(state: &State, reboot: Reboot) -> Result<Work, Problem
     }
     let options = RebootOptions { if_required, window: window.map(|window| parse_window(window, None)).transpose()? };
     in_waves(resolve(state, selector, nodes)?, Action::Reboot { options, deadline_ms, force }, batch)
+}
+
+pub(super) fn upgrade_work(api: &Context, state: &State, upgrade: Upgrade) -> Result<Work, Problem> {
+    let Upgrade { selector, nodes, batch, sha256, size, holder } = upgrade;
+    let workers = resolve(state, selector, nodes)?;
+    let mut records = workers.iter().filter_map(|worker| state.nodes().node(*worker));
+    // Its control node would restart with it, whatever that means for the quorum.
+    if let Some(node) = records.find(|node| state.nodes().other_role(node).is_some()) {
+        return Err(Problem::invalid(format!("'{}' is also a control node; upgrade it without the queue", node.name)));
+    }
+    let holder = holder.map_or(Ok(api.node_id), |holder| parse_field("holder", &holder))?;
+    let content = FileContent { digest: parse_field("sha256", &sha256)?, holder, rate: None };
+    Ok(Work { upload: Some((content, size)), ..in_waves(workers, Action::Upgrade, batch)? })
 }
 
 fn in_waves(workers: Vec<NodeId>, action: Action, batch: Option<Batch>) -> Result<Work, Problem> {
