@@ -117,7 +117,7 @@ impl Group {
             let has_budget =
                 |kind| ACTOR.with(|actor| self.audit().budgets.try_take(Login::account(&actor.name), kind));
             match DataWrite::from_command(command) {
-                Some(write) if !has_budget(write.kind) => unrecorded.push((index, write)),
+                Some(write) if !has_budget(write.kind()) => unrecorded.push((index, write)),
                 _ => {
                     // `EndLeaseWait` is only a placeholder while the command is moved.
                     let inner = Box::new(std::mem::replace(command, Command::EndLeaseWait));
@@ -136,7 +136,7 @@ impl Group {
                 ACTOR.with(|actor| {
                     self.audit().budgets.count_unrecorded(
                         Login::account(&actor.name),
-                        write.kind,
+                        write.kind(),
                         write.changed_objects(reply),
                     )
                 });

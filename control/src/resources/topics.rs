@@ -160,11 +160,11 @@ impl Topics {
         let seeks = page.seeks;
         while page.items.is_empty() && page.seeks == seeks && Instant::now() < deadline {
             let Ok(state) = timeout_at(deadline, self.wait_for_change(&read.topic, &page)).await else { break };
-            page = state.topics().read(&read)?;
+            page = state.read_topic(&read)?;
         }
         if page.items.is_empty() && !self.group.is_fresh() {
             // A partitioned node must return an error, instead of appearing to have an idle topic.
-            return self.read_state(read.consistency).await?.topics().read(&read);
+            return self.read_state(read.consistency).await?.read_topic(&read);
         }
         Ok(page)
     }
@@ -173,12 +173,12 @@ impl Topics {
     /// served the previous page.
     async fn read_page(&self, read: &Read) -> Result<Page, Failure> {
         if read.id.is_none() || (read.consistency == Consistency::Linearizable && !read.wait && read.until.is_none()) {
-            return self.read_state(read.consistency).await?.topics().read(read);
+            return self.read_state(read.consistency).await?.read_topic(read);
         }
-        let local = self.group.state().topics().read(read);
+        let local = self.group.state().read_topic(read);
         match local {
             Ok(page) if Some(page.appended) >= read.until => Ok(page),
-            _ => self.read_state(Consistency::Linearizable).await?.topics().read(read),
+            _ => self.read_state(Consistency::Linearizable).await?.read_topic(read),
         }
     }
 

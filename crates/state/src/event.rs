@@ -1,4 +1,4 @@
-//! An event that has not been assigned an id yet. This type is stored in the Raft log.
+//! An event in words, as control nodes put it into the Raft log, and the nodes that an event is about.
 
 use longshore_wire::{NodeId, replay, shorten};
 use serde::{Deserialize, Serialize};
@@ -32,7 +32,7 @@ pub enum Category {
     Summary,
 }
 
-/// An event that has not been recorded yet. The state machine adds its id, time and caller name when it records it.
+/// An event with its text, but without an id, a time and a caller's name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[must_use]
 pub struct NewEvent {
@@ -43,6 +43,21 @@ pub struct NewEvent {
     pub(crate) text: String,
     /// `,"name":JSON` for each additional field. Stored as text, so that user-supplied numbers keep their precision.
     pub(crate) details: String,
+}
+
+/// A node that an event is about, with the name that it had then.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct NodeRef {
+    pub(crate) id: NodeId,
+    pub(crate) name: String,
+}
+
+/// Several nodes that an event is about.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct NodeList {
+    pub(crate) names: Vec<String>,
+    /// In the same order. Below feature level 9, events have only the names.
+    pub(crate) ids: Option<Vec<NodeId>>,
 }
 
 impl NewEvent {
@@ -80,6 +95,18 @@ impl NewEvent {
     /// Adds the ids of the nodes that [`Self::on_nodes`] has named, in the same order.
     pub fn with_node_ids(self, ids: &[NodeId]) -> Self {
         self.with("node_ids", ids)
+    }
+
+    pub(crate) fn about(self, node: &NodeRef) -> Self {
+        self.with_node(node.id, &node.name)
+    }
+
+    pub(crate) fn about_all(self, nodes: &NodeList) -> Self {
+        self.on_nodes(&nodes.names).with("node_ids", &nodes.ids)
+    }
+
+    pub(crate) fn with_text(self, text: String) -> Self {
+        Self { details: self.details, ..Self::new(self.category, &self.kind, text) }
     }
 
     /// The event's kind, such as `node.lost`.

@@ -4,6 +4,7 @@ pub(crate) mod apps;
 mod archives;
 pub(crate) mod assign;
 mod catalog;
+pub(crate) mod change_failure;
 mod condition;
 pub(crate) mod data;
 pub(crate) mod data_from;

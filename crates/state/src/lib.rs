@@ -4,9 +4,10 @@
 //! performs IO, reads a clock, uses randomness or depends on the order of a hash map. Apply never fails: a rejection is
 //! an outcome like any other. Loops outside this crate read the new state and act on it.
 //!
-//! The text of events and data notes that apply writes is frozen: an old log must replay to the same bytes, so changing
-//! that text needs a feature level. Rejection messages can be reworded, because their text affects no decision and no
-//! eviction from the `dedup` cache. So can rollout failure reasons, which the leader composes and the log carries.
+//! An old log must replay to the same bytes, so the text of data notes and incidents changes only with a feature level.
+//! Events are stored as types, and worded when they are read. Rejection messages can be reworded too, because their text
+//! affects no decision and no eviction from the `dedup` cache. So can rollout failure reasons, which the leader composes
+//! and the log carries.
 //!
 //! Each module owns its records and rules. `kv` and `topics` are independent. The others are layers: [`State`] contains
 //! [`Flows`], which contains [`Auth`], which contains [`Nodes`]. A rule cannot reach a higher layer, and a caller
@@ -59,6 +60,7 @@ pub use deadlines::Deadlines;
 pub use dedup::DEFAULT_DEDUP_CAPACITY;
 pub use event::{AUDIT_DROPPED_KIND, CLUSTER_ACTOR, Category, NewEvent, kind_matches, list_names};
 pub use events::read::{EVENT_KINDS, Event, check_kind};
+pub use events::stored::event_json;
 pub use events::writes::DataWrite;
 pub use flows::Flows;
 pub use flows::assign::{Assignment, Move};

@@ -32,6 +32,7 @@ pub use restore::Counts;
 use crate::auth::Auth;
 use crate::command::{Command, Proposal};
 use crate::dedup::{Dedup, read_bytes};
+use crate::events::body::EventBody;
 use crate::flows::Flows;
 use crate::flows::apps::StoredArchive;
 use crate::incidents::Incidents;
@@ -295,7 +296,7 @@ impl State {
             Command::Audited { command, .. } => self.execute(ctx, command),
             Command::RecordEvent { who, time_ms, event } => {
                 let level = self.level();
-                self.topics.record_event(level, who, *time_ms, event);
+                self.topics.record_event(level, who, *time_ms, &EventBody::Worded(event.clone()));
                 self.track_audit_loss(ctx, event);
                 Ok(Reply::Done)
             }

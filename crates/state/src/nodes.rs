@@ -11,12 +11,14 @@ pub(crate) mod roster;
 pub mod selector;
 pub(crate) mod settings;
 
+use crate::event::{NodeList, NodeRef};
 use crate::nodes::cluster::Cluster;
 use crate::nodes::record::Node;
 use crate::nodes::ring::Ring;
 use crate::outcome::ApplyContext;
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
+use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::{Epoch, NodeId, ShortId};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -91,6 +93,15 @@ impl Nodes {
     /// A node's display name, or its id if the node is unknown.
     pub fn node_name(&self, id: NodeId) -> String {
         self.node(id).map_or_else(|| id.to_string(), |node| node.name.clone())
+    }
+
+    pub(crate) fn node_ref(&self, id: NodeId) -> NodeRef {
+        NodeRef { id, name: self.node_name(id) }
+    }
+
+    pub(crate) fn node_list(&self, ids: &[NodeId]) -> NodeList {
+        let names = ids.iter().map(|id| self.node_name(*id)).collect();
+        NodeList { names, ids: (self.level() >= SAFE_CHANGES).then(|| ids.to_vec()) }
     }
 
     /// Iterates over the nodes with exactly this name.

@@ -21,6 +21,7 @@ mod replay;
 mod tests;
 
 pub(crate) use apply::QueueUpdate;
+pub(crate) use events::QueueEvent;
 pub use overlays::{Overlays, SEALED_PLACEHOLDER, Setting};
 pub use quota::{MAX_FILE_BYTES, Usage};
 pub use reboots::Clearance;

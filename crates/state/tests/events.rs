@@ -6,8 +6,8 @@ use longshore_state::{
     WorkerNode, check_kind, snapshot,
 };
 use longshore_wire::kv::{Compare, Condition, KvRequest, Txn, TxnOp};
-use longshore_wire::level::{SAFE_CHANGES, TOPICS};
-use longshore_wire::topic::{Commit, CommitOffset};
+use longshore_wire::level::{FLOOR, SAFE_CHANGES, SAFE_DEFAULTS, TOPICS};
+use longshore_wire::topic::{Commit, CommitOffset, Item, Read};
 use longshore_wire::{ClusterId, NodeId, RequestId};
 
 /// The id of the test cluster's only control node.
@@ -283,4 +283,36 @@ fn decoded_event_preserves_number_precision() {
     let event = NewEvent::new(Category::Custom, "custom.shop.sale", String::new()).with("data", &data);
     apply(&mut state, Command::RecordEvent { who: "app:shop".into(), time_ms: 0, event }).unwrap();
     assert!(serde_json::to_string(&state.events_after(1).next()).unwrap().contains(data.get()));
+}
+
+#[test]
+fn typed_events_store_no_text_and_read_like_those_of_the_floor() {
+    let [old, new] = [FLOOR, SAFE_DEFAULTS].map(|level| {
+        let mut state = cluster(level);
+        let nodes = vec![NodeId::from_u128(2)];
+        let labels = audited(Command::SetLabels { nodes, set: "gpu".parse().unwrap(), removed: vec![] });
+        // This one has waited on a control node's disk, so it is older than the record before it.
+        let late = Command::RecordEvent { who: "ci".into(), time_ms: 1, event: NewEvent::action("exec", "ran".into()) };
+        for command in [worker(2), labels, audited(Command::SetVoters { desired: 5 }), late] {
+            apply(&mut state, command).unwrap();
+        }
+        reloaded(&state)
+    });
+    let stores_text = |state: &State| {
+        let mut records = state.topics().event_records(0);
+        records.any(|(_, record)| String::from_utf8_lossy(record.value).contains("set labels gpu on w2"))
+    };
+    assert_eq!([stores_text(&old), stores_text(&new)], [true, false]);
+    let read = |state: &State| {
+        let page = state.read_topic(&Read { topic: "events".into(), limit: 100, ..Read::default() }).unwrap();
+        let values = page.items.into_iter().filter_map(|item| match item {
+            Item::Record(record) => String::from_utf8(record.value).ok(),
+            Item::Gap(_) => None,
+        });
+        // The first event names the level.
+        Vec::from_iter(values.skip(1))
+    };
+    assert_eq!(read(&new), read(&old));
+    assert_eq!(read(&new).len(), 4);
+    assert_eq!(lines(new.events_after(1)), lines(old.events_after(1)));
 }

@@ -80,10 +80,6 @@ pub const KEPT_TASKS: u32 = SITE_DIRS;
 /// The feature level from which versions age from their last use, an expired `--hold` token still lets a machine wait,
 /// and a task's routine events displace no failures.
 pub const LONG_LIFE: u32 = SITE_DIRS;
-/// The feature level from which the text of `task.ended` explains a missing exit code, and a service's exit.
-pub const EXPLAINED_ENDS: u32 = SITE_DIRS;
-/// The feature level from which the text of a rollout's events names a version instead of a specification's number.
-pub const NAMED_TARGETS: u32 = SITE_DIRS;
 /// The feature level from which the defaults protect a task's data, a worker's identity and a version's images.
 pub const SAFE_DEFAULTS: u32 = 14;
 /// The lowest level at which a cluster serves, and the first release that supports it. Lower levels are only replayed.

@@ -1,48 +1,45 @@
-//! The audit event of each command. The match has no `_` arm, so a new command does not compile until it has an event
-//! or is listed as internal.
-//!
-//! An event only names objects. It never contains a value, a verifier, an argument's value or a webhook's URL.
+//! Derives the audit event of each command. The match has no `_` arm, so a new command does not compile until it has an
+//! event or is listed as internal.
 
+use super::body::{Action, InstanceAction};
 use super::writes::DataWrite;
 use crate::auth::admission::AdmissionCommand;
 use crate::auth::hold::Naming;
+use crate::auth::tokens::Scope;
 use crate::command::Command;
-use crate::event::{NewEvent, list_names};
+use crate::event::NodeRef;
 use crate::flows::Flows;
 use crate::flows::options::UpgradeTarget;
 use crate::flows::record::DesiredInstanceState;
 use crate::outcome::Reply;
 use crate::queue::QueueCommand;
+use crate::secrets::SecretCommand;
 use crate::secrets::reseal::KeyRotationCommand;
-use crate::secrets::{SecretCommand, SecretName};
 use crate::topics::TopicCommand;
 use crate::webhooks::WebhookCommand;
-use longshore_wire::level::SAFE_CHANGES;
-use longshore_wire::task::DesiredNodeState;
-use longshore_wire::version::{VersionDetails, describe_source};
-use longshore_wire::{NodeId, TaskId};
+use longshore_wire::TaskId;
 use std::collections::BTreeSet;
 
-/// Builds the audit event of a successful command. `flows` is the state before the command.
+/// Returns the audit event of a successful command. `flows` is the state before the command.
 #[allow(clippy::too_many_lines, reason = "one arm for each command")]
 #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
-pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Option<NewEvent> {
-    let on_nodes = |event: NewEvent, nodes: &[NodeId]| {
-        let event = event.on_nodes(&Vec::from_iter(nodes.iter().map(|node| flows.nodes().node_name(*node))));
-        if flows.level() >= SAFE_CHANGES { event.with_node_ids(nodes) } else { event }
+pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Option<Action> {
+    let registry = flows.nodes();
+    let configure = |setting: &str, value: Option<u64>| Action::Configure { setting: setting.to_owned(), value };
+    let on_instance = |name: &String, action| {
+        let app = flows.instances.get(name).map(|instance| instance.app.clone());
+        Action::Instance { instance: name.clone(), app, action }
     };
-    let node_event = |kind, verb, id: NodeId| {
-        let name = flows.nodes().node_name(id);
-        NewEvent::action(kind, format!("{verb} node {name}")).with_node(id, &name)
-    };
-    let instance_event = |kind, verb, name| {
-        object_event(kind, verb, "instance", name).with("app", flows.instances.get(name).map(|found| &found.app))
-    };
-    let task_event = |kind, verb, id: &TaskId| {
+    let on_task = |id: &TaskId, is_restart| {
         let task = flows.task(id)?;
-        let event =
-            object_event(kind, verb, "task", id.as_str()).with("instance", &task.instance).with("app", &task.app);
-        Some(event.with_node(task.node, &flows.nodes().node_name(task.node)))
+        let node = registry.node_ref(task.node);
+        Some(Action::Task {
+            task: id.clone(),
+            instance: task.instance.clone(),
+            app: task.app.clone(),
+            node,
+            is_restart,
+        })
     };
     let version =
         if let Reply::Installed { version, .. } | Reply::Started { version, .. } = reply { *version } else { 0 };
@@ -52,180 +49,148 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         | Command::Append(_)
         | Command::GrantLease { .. }
         | Command::RevokeLease { .. }
-        | Command::Topic(TopicCommand::Commit(_)) => DataWrite::from_command(command)?.into_event(reply)?,
+        | Command::Topic(TopicCommand::Commit(_)) => DataWrite::from_command(command)?.into_action(reply)?,
 
-        Command::SetVoters { desired } => setting_event("voters", Some(*desired)),
-        Command::SetWorkerLimit { workers } => setting_event("worker_limit", *workers),
-        Command::SetStrict { strict } => {
-            let text = format!("turned strict mode {}", if *strict { "on" } else { "off" });
-            NewEvent::action("cluster.configured", text).with("setting", "strict").with("value", strict)
-        }
-        Command::SetQuota { bytes } => setting_event("quota", *bytes),
-        Command::SetWriteLimit { writes } => setting_event("write_limit", *writes),
-        Command::SetDedupCapacity { outcomes } => setting_event("remembered", Some(*outcomes)),
-        Command::Topic(TopicCommand::SetQuota { bytes }) => setting_event("topic_quota", *bytes),
+        Command::SetVoters { desired } => configure("voters", Some(u64::from(*desired))),
+        Command::SetWorkerLimit { workers } => configure("worker_limit", workers.map(u64::from)),
+        Command::SetStrict { strict } => Action::SetStrict(*strict),
+        Command::SetQuota { bytes } => configure("quota", *bytes),
+        Command::SetWriteLimit { writes } => configure("write_limit", writes.map(u64::from)),
+        Command::SetDedupCapacity { outcomes } => configure("remembered", Some(u64::from(*outcomes))),
+        Command::Topic(TopicCommand::SetQuota { bytes }) => configure("topic_quota", *bytes),
 
-        Command::RemoveNode { node: id } => node_event("node.removed", "removed", *id),
+        Command::RemoveNode { node } => Action::RemoveNode(registry.node_ref(*node)),
         Command::SetDesiredState { nodes, desired, .. } => {
-            let kind = match desired {
-                DesiredNodeState::Ready => "node.ready",
-                DesiredNodeState::Standby => "node.standby",
-                DesiredNodeState::Drained => "node.drain",
-            };
-            on_nodes(NewEvent::action(kind, format!("requested state {desired}")), nodes)
+            Action::SetDesiredState { desired: *desired, nodes: registry.node_list(nodes) }
         }
-        Command::AcceptEmptyData(nodes) => {
-            on_nodes(NewEvent::action("data.abandoned", "let tasks start without their earlier data".to_owned()), nodes)
-        }
+        Command::AcceptEmptyData(nodes) => Action::AcceptEmptyData(registry.node_list(nodes)),
         Command::SetLabels { nodes, set, removed } => {
-            let mut parts = Vec::new();
-            if set.items().next().is_some() {
-                parts.push(format!("set labels {set}"));
-            }
-            if !removed.is_empty() {
-                parts.push(format!("removed labels {}", removed.join(", ")));
-            }
-            let text = parts.join(" and ");
-            on_nodes(NewEvent::action("node.labelled", text).with("labels", set).with("removed", removed), nodes)
+            Action::SetLabels { set: set.clone(), removed: removed.clone(), nodes: registry.node_list(nodes) }
         }
-        Command::Admission(AdmissionCommand::Admit(id) | AdmissionCommand::AdmitWithLabels { node: id, .. }) => {
-            node_event("admission.granted", "admitted", *id)
+        Command::Admission(AdmissionCommand::Admit(node) | AdmissionCommand::AdmitWithLabels { node, .. }) => {
+            Action::Admit(registry.node_ref(*node))
         }
         Command::Admission(AdmissionCommand::AdmitAs { node, naming, .. }) => {
-            let (name, replaces) = match naming {
-                Naming::Name(name) => (name.clone(), None),
-                Naming::Replaces(old) => (flows.nodes().node_name(*old), Some(flows.nodes().node_name(*old))),
+            let (name, is_replacement) = match naming {
+                Naming::Name(name) => (name.clone(), false),
+                Naming::Replaces(old) => (registry.node_name(*old), true),
             };
-            NewEvent::action("admission.granted", format!("admitted a new machine as {name}"))
-                .with_node(*node, &name)
-                .with("replaces", replaces)
+            Action::AdmitAs { node: NodeRef { id: *node, name }, is_replacement }
         }
-        Command::Admission(AdmissionCommand::Remove(id)) => node_event("admission.removed", "dropped the admission of", *id),
-        Command::Admission(AdmissionCommand::ReplaceKey(_)) => {
-            NewEvent::action("admission.rekeyed", "replaced the ticket key".to_owned())
-        }
+        Command::Admission(AdmissionCommand::Remove(node)) => Action::RemoveAdmission(registry.node_ref(*node)),
+        Command::Admission(AdmissionCommand::ReplaceKey(_)) => Action::ReplaceTicketKey,
 
-        Command::InstallApp { manifest, digest, details, .. } => {
-            let VersionDetails { commit, dirty, note, .. } = details;
-            let source = describe_source(commit.as_deref(), *dirty, note.as_deref()).map(|text| format!(" ({text})"));
-            let text = format!("deployed version {version} of app {}{}", manifest.name, source.unwrap_or_default());
-            let event = NewEvent::action("app.deployed", text).with("app", &manifest.name).with("version", version);
-            event.with("sha256", digest).with("commit", commit).with("dirty", dirty.then_some(true)).with("note", note)
-        }
-        Command::RemoveApp { app } => object_event("app.removed", "removed", "app", app),
-        Command::PurgeApp { app } => object_event("app.purged", "purged", "app", app),
-        Command::StartInstance(spec) => object_event("flow.started", "started", "instance", &spec.instance)
-            .with("app", &spec.app)
-            .with("flow", &spec.flow)
-            .with("version", version)
-            .with("on", spec.on.describe(spec.topic.as_deref()))
-            .with("where", &spec.selector)
-            .with("arg_names", Vec::from_iter(spec.args.keys())),
-        Command::SetInstance { instance: name, desired } => match desired {
-            DesiredInstanceState::Running => instance_event("flow.resumed", "resumed", name),
-            DesiredInstanceState::Paused => instance_event("flow.paused", "paused", name),
-            DesiredInstanceState::Stopped => instance_event("flow.stopped", "stopped", name),
+        Command::InstallApp { manifest, digest, details, .. } => Action::InstallApp {
+            app: manifest.name.clone(),
+            version,
+            digest: *digest,
+            commit: details.commit.clone(),
+            dirty: details.dirty,
+            note: details.note.clone(),
         },
-        Command::Upgrade { instance: name, to, .. } => match to {
-            UpgradeTarget::Previous => instance_event("flow.rollback", "requested a rollback of", name),
-            UpgradeTarget::Newest | UpgradeTarget::Version(_) => instance_event("flow.upgrade", "requested an upgrade of", name),
+        Command::RemoveApp { app } => Action::RemoveApp(app.clone()),
+        Command::PurgeApp { app } => Action::PurgeApp(app.clone()),
+        Command::StartInstance(spec) => {
+            let action = InstanceAction::Start {
+                flow: spec.flow.clone(),
+                version,
+                on: spec.on.describe(spec.topic.as_deref()),
+                selector: spec.selector.clone(),
+                arg_names: spec.args.keys().cloned().collect(),
+            };
+            Action::Instance { instance: spec.instance.clone(), app: Some(spec.app.clone()), action }
         }
-        .with("version", flows.instances.get(name).and_then(|instance| flows.apps.resolve_version(instance, *to))),
-        Command::Update(update) => instance_event("flow.update", "requested an update of", &update.instance)
-            .with("version", update.version)
-            .with("on", &update.on)
-            .with("where", &update.selector)
-            .with("arg_names", Vec::from_iter(update.args.keys().chain(&update.unset_args))),
+        Command::SetInstance { instance, desired } => match desired {
+            DesiredInstanceState::Running => on_instance(instance, InstanceAction::Resume),
+            DesiredInstanceState::Paused => on_instance(instance, InstanceAction::Pause),
+            DesiredInstanceState::Stopped => on_instance(instance, InstanceAction::Stop),
+        },
+        Command::Upgrade { instance: name, to, .. } => {
+            let version = flows.instances.get(name).and_then(|instance| flows.apps.resolve_version(instance, *to));
+            match to {
+                UpgradeTarget::Previous => on_instance(name, InstanceAction::Rollback { version }),
+                UpgradeTarget::Newest | UpgradeTarget::Version(_) => on_instance(name, InstanceAction::Upgrade { version }),
+            }
+        }
+        Command::Update(update) => {
+            let action = InstanceAction::Update {
+                version: update.version,
+                on: update.on.clone(),
+                selector: update.selector.clone(),
+                arg_names: update.args.keys().chain(&update.unset_args).cloned().collect(),
+            };
+            on_instance(&update.instance, action)
+        }
         Command::Planned { request, .. } => audit_event(flows, request.as_ref()?, reply)?,
-        Command::Promote { instance: name, .. } => instance_event("flow.promote", "promoted", name),
-        Command::ReleaseInstance(name) => instance_event("flow.released", "released", name),
-        Command::RunNow { instance: name, node } => {
-            instance_event("flow.run", "requested a run of", name).with("worker", node.map(|node| flows.nodes().node_name(node)))
+        Command::Promote { instance, .. } => on_instance(instance, InstanceAction::Promote),
+        Command::ReleaseInstance(instance) => on_instance(instance, InstanceAction::Release),
+        Command::RunNow { instance, node } => {
+            on_instance(instance, InstanceAction::Run { worker: node.map(|node| registry.node_name(node)) })
         }
-        Command::RestartTask(id) => task_event("task.restart", "requested a restart of", id)?,
-        Command::StopTask(id) => task_event("task.stop", "requested a stop of", id)?,
+        Command::RestartTask(id) => on_task(id, true)?,
+        Command::StopTask(id) => on_task(id, false)?,
 
-        Command::CreateCredential { verifier, .. } => object_event("credential.created", "created", "credential", &verifier.credential),
-        Command::AddSecret { verifier } => object_event("credential.rotated", "added a secret to", "credential", &verifier.credential),
-        Command::RetireSecret { credential, .. } => object_event("credential.retired", "retired a secret of", "credential", credential),
-        Command::RevokeCredential { credential } => object_event("credential.revoked", "revoked", "credential", credential),
-        Command::Secret(SecretCommand::Put { secret: name, .. }) => secret_event("secret.put", "put", name),
-        Command::Secret(SecretCommand::Revoke { secret: name, .. }) => {
-            secret_event("secret.put", "revoked and replaced", name).with("revoked", true)
-        }
-        Command::Secret(SecretCommand::Remove(name)) => secret_event("secret.removed", "removed", name),
+        Command::CreateCredential { verifier, .. } => Action::CreateCredential(verifier.credential.clone()),
+        Command::AddSecret { verifier } => Action::RotateCredential(verifier.credential.clone()),
+        Command::RetireSecret { credential, .. } => Action::RetireCredential(credential.clone()),
+        Command::RevokeCredential { credential } => Action::RevokeCredential(credential.clone()),
+        Command::Secret(SecretCommand::Put { secret, .. }) => Action::PutSecret { secret: secret.clone(), revokes: false },
+        Command::Secret(SecretCommand::Revoke { secret, .. }) => Action::PutSecret { secret: secret.clone(), revokes: true },
+        Command::Secret(SecretCommand::Remove(secret)) => Action::RemoveSecret(secret.clone()),
         Command::Secret(SecretCommand::UseKey { key, replaces }) => {
             if flows.secrets().key() != *replaces {
                 return None;
             }
-            object_event("secret.key_created", "created secret", "key", &format!("{key:016x}"))
+            Action::CreateSecretKey(*key)
         }
-        Command::KeyRotation(KeyRotationCommand::Start { key, .. }) => {
-            object_event("secret.key_rotated", "rotated to secret", "key", &format!("{key:016x}"))
-        }
+        Command::KeyRotation(KeyRotationCommand::Start { key, .. }) => Action::RotateSecretKey(*key),
         Command::KeyRotation(KeyRotationCommand::Reseal(_)) => return None,
         Command::Webhook(WebhookCommand::Add(webhook)) => {
-            object_event("webhook.added", "added", "webhook", &webhook.name).with("kinds", &webhook.kinds)
+            Action::AddWebhook { name: webhook.name.clone(), kinds: webhook.kinds.clone() }
         }
-        Command::Webhook(WebhookCommand::Remove(name)) => object_event("webhook.removed", "removed", "webhook", name),
-        Command::CreateToken(token) => {
-            let scope = if token.join.is_some() { "join".to_owned() } else { token.scope.to_string() };
-            object_event("token.created", "created", "token", &token.name)
-                .with("scope", scope)
-                .with("where", &token.selector)
-                .with("provider", token.login.as_ref().map(|login| &login.provider))
-                .with("subject", token.login.as_ref().map(|login| &login.subject))
-                .with("hold", token.join.as_ref().and_then(|grant| grant.hold.then_some(true)))
-                .with("replaces", token.join.as_ref().and_then(|grant| grant.replaces).map(|old| flows.nodes().node_name(old)))
-        }
-        Command::RevokeToken { name } => object_event("token.revoked", "revoked", "token", name),
+        Command::Webhook(WebhookCommand::Remove(name)) => Action::RemoveWebhook(name.clone()),
+        Command::CreateToken(token) => Action::CreateToken {
+            name: token.name.clone(),
+            scope: if token.join.is_some() { Scope::Join } else { token.scope },
+            selector: token.selector.clone(),
+            login: token.login.as_ref().map(|login| (login.provider.clone(), login.subject.clone())),
+            hold: token.join.as_ref().is_some_and(|grant| grant.hold),
+            replaces: token.join.as_ref().and_then(|grant| grant.replaces).map(|old| registry.node_name(old)),
+        },
+        Command::RevokeToken { name } => Action::RevokeToken { name: name.clone(), cascade: None },
         Command::RevokeTokenTree { name } => {
-            let created = flows.auth.tokens_created_by(name);
-            let mut text = format!("revoked token {name}");
-            if !created.is_empty() {
-                text = format!("{text}, and those that it created: {}", list_names(&created));
-            }
-            NewEvent::action("token.revoked", text).with("token", name).with("cascade", created.len())
+            Action::RevokeToken { name: name.clone(), cascade: Some(flows.auth.tokens_created_by(name)) }
         }
-        Command::Join { token, name, verifier, .. } => object_event("token.used", "joined with", "token", token)
-            .with("credential", &verifier.credential)
-            .on_nodes(std::slice::from_ref(name)),
+        Command::Join { token, name, verifier, .. } => {
+            Action::Join { token: token.clone(), credential: verifier.credential.clone(), worker: name.clone() }
+        }
 
-        Command::Topic(TopicCommand::Create { topic, partitions, keep }) => object_event("topic.created", "created", "topic", topic)
-            .with("partitions", partitions)
-            .with("keep", keep),
-        Command::Topic(TopicCommand::SetRetention { topic, keep }) => {
-            object_event("topic.updated", "changed the retention of", "topic", topic).with("keep", keep)
+        Command::Topic(TopicCommand::Create { topic, partitions, keep }) => {
+            Action::CreateTopic { topic: topic.clone(), partitions: *partitions, keep: *keep }
         }
-        Command::Topic(TopicCommand::Delete { topic }) => object_event("topic.deleted", "deleted", "topic", topic),
+        Command::Topic(TopicCommand::SetRetention { topic, keep }) => Action::SetRetention { topic: topic.clone(), keep: *keep },
+        Command::Topic(TopicCommand::Delete { topic }) => Action::DeleteTopic(topic.clone()),
         Command::Topic(TopicCommand::AssignGroup { topic, group, app }) => {
-            object_event("topic.updated", &format!("gave app {app} the group {group} of"), "topic", topic).with("group", group).with("app", app)
+            Action::AssignGroup { topic: topic.clone(), group: group.clone(), app: app.clone() }
         }
         Command::Topic(TopicCommand::DeleteGroup { topic, group }) => {
-            object_event("topic.group_deleted", &format!("deleted group {group} of"), "topic", topic).with("group", group)
+            Action::DeleteGroup { topic: topic.clone(), group: group.clone() }
         }
 
         Command::DismissIncidents(incidents) => {
-            let kind = serde_json::to_value(incidents.first()?.0.kind).ok()?;
-            let names = Vec::from_iter(BTreeSet::from_iter(incidents.iter().map(|(key, _)| key.name.clone())));
+            let problem = serde_json::to_value(incidents.first()?.0.kind).ok()?.as_str()?.to_owned();
+            let mut names = BTreeSet::from_iter(incidents.iter().map(|(key, _)| &key.name));
             let workers = Vec::from_iter(BTreeSet::from_iter(incidents.iter().filter_map(|(key, _)| key.worker)));
             // The tokens of these workers' sites see the event, so it names only what all of the workers share.
-            let name = if let [name] = names.as_slice() { Some(name) } else { None };
-            let suffix = name.map(|name| format!(" of {name}")).unwrap_or_default();
-            let event = NewEvent::action("status.ack", format!("dismissed {}{suffix}", kind.as_str()?));
-            let event = event.with("problem", kind).with("name", name);
-            if workers.is_empty() { event } else { on_nodes(event, &workers) }
+            let name = if names.len() == 1 { names.pop_first().cloned() } else { None };
+            Action::Dismiss { problem, name, workers: (!workers.is_empty()).then(|| registry.node_list(&workers)) }
         }
-
         Command::DismissVacancies(keys) => {
             let workers = Vec::from_iter(BTreeSet::from_iter(keys.iter().map(|(worker, _)| *worker)));
-            let event = NewEvent::action("status.ack", "dismissed task_missing".to_owned());
-            on_nodes(event.with("problem", "task_missing"), &workers)
+            Action::Dismiss { problem: "task_missing".to_owned(), name: None, workers: Some(registry.node_list(&workers)) }
         }
 
-        Command::Queue(QueueCommand::Cancel { id, force }) => {
-            object_event("queue.cancelled", "cancelled queue", "entry", &id.to_string()).with("force", force)
-        }
+        Command::Queue(QueueCommand::Cancel { id, force }) => Action::CancelQueueEntry { id: *id, force: *force },
         // The queue records `queue.added` itself, because a long list of workers takes several events.
         Command::Queue(_) => return None,
 
@@ -243,7 +208,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         | Command::SetLevel { .. }
         | Command::SetWorkerLevel { .. }
         | Command::SetPlatform { .. }
-| Command::SetCapacity { .. }
+        | Command::SetCapacity { .. }
         | Command::SetSiteAddresses { .. }
         | Command::DropVersions(_)
         | Command::EndWave(_)
@@ -271,22 +236,4 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         | Command::Audited { .. }
         | Command::RecordEvent { .. } => return None,
     })
-}
-
-/// Builds an event with the text "VERB FIELD NAME", and `name` in the detail `field`.
-fn object_event(kind: &str, verb: &str, field: &'static str, name: &str) -> NewEvent {
-    NewEvent::action(kind, format!("{verb} {field} {name}")).with(field, name)
-}
-
-/// Builds the audit event for a change to an app's secret.
-fn secret_event(kind: &str, verb: &str, secret: &SecretName) -> NewEvent {
-    let event = NewEvent::action(kind, format!("{verb} secret {secret}"));
-    event.with("app", &secret.app).with("secret", &secret.name).with("where", &secret.selector)
-}
-
-/// Builds the audit event for a changed cluster setting. A `value` of `None` means that it was reset to its default.
-fn setting_event(name: &str, value: Option<impl Into<u64>>) -> NewEvent {
-    let value: Option<u64> = value.map(Into::into);
-    let text = value.map_or_else(|| format!("reset {name} to its default"), |value| format!("set {name} to {value}"));
-    NewEvent::action("cluster.configured", text).with("setting", name).with("value", value)
 }

@@ -1,5 +1,6 @@
 //! Reads the event history in id order. An event's id is its record's `seq` plus one.
 
+use super::stored::event_json;
 use crate::event::kind_matches;
 use crate::topics::{RecordRef, Topic, Topics};
 use longshore_wire::time::parse_time;
@@ -56,7 +57,7 @@ pub struct Event {
 impl Event {
     /// Decodes a record of the `events` topic.
     pub fn decode(record: RecordRef<'_>) -> Option<Self> {
-        serde_json::from_slice(record.value).ok()
+        serde_json::from_slice(&event_json(record)).ok()
     }
 
     /// The event's time in Unix milliseconds.

@@ -4,12 +4,13 @@
 //! that need more than their share, and likewise among the kinds of each actor's records. A flood therefore displaces
 //! only records like its own.
 
-use crate::event::{CLUSTER_ACTOR, Category, NewEvent};
+use super::body::EventBody;
+use super::stored::{Origin, encode_event, format_json};
+use crate::auth::logins::Login;
+use crate::event::{CLUSTER_ACTOR, Category};
 use crate::topics::{RecordRef, Topics};
-use longshore_wire::level::{LONG_LIFE, RIGHTS, SAFE_CHANGES};
-use longshore_wire::time::format_time;
+use longshore_wire::level::{LONG_LIFE, RIGHTS, SAFE_CHANGES, SAFE_DEFAULTS};
 use longshore_wire::topic::EVENTS;
-use serde_json::json;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
@@ -34,10 +35,11 @@ struct Candidate<'a> {
 impl Topics {
     /// Assigns the next id to an event, and appends it to its category's partition of the `events` topic. `level` is the
     /// cluster's feature level.
-    pub(crate) fn record_event(&mut self, level: u32, who: &str, time_ms: u64, event: &NewEvent) {
+    pub(crate) fn record_event(&mut self, level: u32, who: &str, time_ms: u64, body: &EventBody) {
         const MIB: u64 = 1024 * 1024;
-        let NewEvent { category, kind, text, details } = event;
-        let (partition, max_bytes) = match category {
+        let event = body.describe();
+        let kind = event.kind();
+        let (partition, max_bytes) = match event.category {
             Category::Audit => (0, 32 * MIB),
             Category::Cluster => (1, MIB),
             Category::Nodes => (2, 8 * MIB),
@@ -47,20 +49,23 @@ impl Topics {
             Category::Summary => (6, 2 * MIB),
         };
         self.create_events_topic(7);
-        let id = self.last_event_id() + 1;
-        let time = format_time(time_ms);
-        let mut record = json!({"id": id, "time": time, "kind": kind, "who": who, "text": text}).to_string();
-        record.insert_str(record.len() - 1, details);
+        let record = if level >= SAFE_DEFAULTS {
+            encode_event(time_ms, Origin::new(who, &event), body)
+        } else {
+            format_json(self.last_event_id() + 1, time_ms, who, &event)
+        };
         if level < SAFE_CHANGES {
-            return self.append_event(partition, time_ms, Some(kind), record.as_bytes(), max_bytes);
+            return self.append_event(partition, time_ms, Some(kind), &record, max_bytes);
         }
-        self.append_event(partition, time_ms, Some(kind), record.as_bytes(), u64::MAX);
+        self.append_event(partition, time_ms, Some(kind), &record, u64::MAX);
         let bytes = self.event_bytes(partition);
         if bytes > max_bytes
             && let Some(topic) = self.get(EVENTS)
         {
-            let offsets =
-                offsets_to_drop(topic.scan(partition, 0).map(|record| Candidate::new(record, level)), bytes, max_bytes);
+            let origins = Vec::from_iter(topic.scan(partition, 0).map(Origin::of_record));
+            let records = topic.scan(partition, 0).zip(&origins);
+            let candidates = records.map(|(record, origin)| Candidate::new(record, origin, level));
+            let offsets = offsets_to_drop(candidates, bytes, max_bytes);
             self.remove_events(partition, &offsets);
         }
     }
@@ -122,17 +127,12 @@ fn select_fairly<'c, 'a, G: Hash + Eq>(
 }
 
 impl<'a> Candidate<'a> {
-    fn new(record: RecordRef<'a>, level: u32) -> Self {
-        let json = std::str::from_utf8(record.value).unwrap_or_default();
-        // Parsing a whole partition would stall apply. A search is exact, because quotes in strings are escaped, and
-        // these fields precede all JSON that users supply.
-        let field = |prefix| json.split_once(prefix).and_then(|(_, rest)| rest.split('"').next()).unwrap_or_default();
-        let who = crate::auth::logins::Login::account(field("\"who\":\""));
+    fn new(record: RecordRef<'a>, origin: &'a Origin, level: u32) -> Self {
+        let who = Login::account(&origin.who);
         let is_of_task = level >= RIGHTS && who.starts_with("app:");
-        let node = if who == CLUSTER_ACTOR || is_of_task { field("\"node\":\"") } else { "" };
+        let node = if who == CLUSTER_ACTOR || is_of_task { origin.node.as_str() } else { "" };
         let bytes = Topics::stored_bytes(record);
-        // A match in users' JSON can change only which of their own events go first.
-        let subject = (level >= LONG_LIFE).then(|| (field("\"instance\":\""), json.contains("\"failed\":true")));
+        let subject = (level >= LONG_LIFE).then_some((origin.instance.as_str(), origin.failed));
         Self {
             offset: record.offset,
             bytes,
@@ -145,20 +145,24 @@ impl<'a> Candidate<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::event::NewEvent;
 
     #[test]
     fn frequent_runs_displace_neither_a_crash_nor_their_own_failure() {
-        let mut topics = Topics::default();
-        let mut record = |instance: &str, failed: bool| {
-            let event = NewEvent::new(Category::Tasks, "task.ended", "x".repeat(500));
-            let event = event.with("instance", instance).with("node", "ulm").with("failed", failed);
-            topics.record_event(LONG_LIFE, CLUSTER_ACTOR, 0, &event);
-        };
-        record("till", true);
-        record("sync", true);
-        (0..15_000).for_each(|_| record("sync", false));
-        (0..15_000).for_each(|_| record("ping", true));
-        let offsets = Vec::from_iter(topics.get(EVENTS).unwrap().scan(3, 0).map(|record| record.offset));
-        assert!(offsets.len() < 15_000 && offsets[..2] == [0, 1], "{:?} of {}", &offsets[..2], offsets.len());
+        // The rare events are recorded at the first level, and the frequent ones at the second.
+        for (first, second) in [(LONG_LIFE, LONG_LIFE), (LONG_LIFE, SAFE_DEFAULTS), (SAFE_DEFAULTS, SAFE_DEFAULTS)] {
+            let mut topics = Topics::default();
+            let mut record = |level, instance: &str, failed: bool| {
+                let event = NewEvent::new(Category::Tasks, "task.ended", "x".repeat(500));
+                let event = event.with("instance", instance).with("node", "ulm").with("failed", failed);
+                topics.record_event(level, CLUSTER_ACTOR, 0, &EventBody::Worded(event));
+            };
+            record(first, "till", true);
+            record(first, "sync", true);
+            (0..15_000).for_each(|_| record(second, "sync", false));
+            (0..15_000).for_each(|_| record(second, "ping", true));
+            let offsets = Vec::from_iter(topics.get(EVENTS).unwrap().scan(3, 0).map(|record| record.offset));
+            assert!(offsets.len() < 15_000 && offsets[..2] == [0, 1], "{:?} of {}", &offsets[..2], offsets.len());
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Events of scheduled tasks. Reports include the latest results, so runs on a disconnected worker are recorded later.
 
-use super::tasks::Transition;
-use longshore_wire::schedule::{RunResult, ScheduleStatus};
+use super::body::{EndReason, Transition};
+use longshore_wire::schedule::ScheduleStatus;
 use longshore_wire::task::{TaskState, TaskStatus};
 
 /// Derives a scheduled task's transitions from two successive status reports.
@@ -17,7 +17,7 @@ pub(super) fn transitions(old: Option<&TaskStatus>, new: &TaskStatus, schedule: 
     if without_result > 0 {
         let listed_failures = results.iter().filter(|result| result.failure.is_some()).count() as u64;
         let failed = schedule.failures.saturating_sub(old_failures).saturating_sub(listed_failures);
-        let reason = format!("{without_result} earlier runs, of which {failed} failed");
+        let reason = EndReason::EarlierRuns { runs: without_result, failed };
         transitions.push(Transition::Ended { reason, exit_code: None, failed: failed > 0 });
     }
     transitions.extend(results.iter().cloned().map(Transition::RunEnded));
@@ -29,7 +29,7 @@ pub(super) fn transitions(old: Option<&TaskStatus>, new: &TaskStatus, schedule: 
         _ if old_state == TaskState::Paused => transitions.push(Transition::Resumed),
         state if is_live(state) && (new_runs > 0 || !is_live(old_state)) => transitions.push(Transition::Started),
         TaskState::Failed if old_state != TaskState::Failed => {
-            let reason = new.message.as_ref().map(ToString::to_string).unwrap_or_default();
+            let reason = EndReason::Reported(new.message.as_ref().map(ToString::to_string).unwrap_or_default());
             transitions.push(Transition::Ended { reason, exit_code: None, failed: true });
         }
         _ => {}
@@ -37,15 +37,10 @@ pub(super) fn transitions(old: Option<&TaskStatus>, new: &TaskStatus, schedule: 
     transitions
 }
 
-/// Describes how a scheduled run ended: its failure message, or "exit code 0".
-pub(super) fn result_reason(result: &RunResult) -> String {
-    result.failure.as_ref().map_or_else(|| "exit code 0".to_owned(), ToString::to_string)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use longshore_wire::schedule::MAX_RUN_HISTORY;
+    use longshore_wire::schedule::{MAX_RUN_HISTORY, RunResult};
     use serde_json::json;
 
     /// The status of a scheduled task after `runs` runs, of which the first three failed.
@@ -67,7 +62,7 @@ mod tests {
             transitions(Some(&status_after(old)), &status_after(new), &status_after(new).schedule.unwrap())
         };
         assert_eq!([between(4, 4).len(), between(4, 6).len(), between(1, 30).len()], [0, 2, 1 + MAX_RUN_HISTORY]);
-        let reason = "19 earlier runs, of which 2 failed".to_owned();
+        let reason = EndReason::EarlierRuns { runs: 19, failed: 2 };
         assert_eq!(between(1, 30)[0], Transition::Ended { reason, exit_code: None, failed: true });
     }
 }

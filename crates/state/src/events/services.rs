@@ -2,7 +2,8 @@
 //!
 //! Below feature level 12 no status names a service, so nothing here changes the events of an older log.
 
-use super::tasks::{Transition, is_live};
+use super::body::{EndReason, Transition};
+use super::tasks::is_live;
 use longshore_wire::deployment::ServiceFailure;
 use longshore_wire::task::{TaskState, TaskStatus};
 
@@ -19,7 +20,8 @@ pub(super) fn transitions(
     let mut transitions = match same_attempt {
         // The restarts are those of a service, so the task has not started again.
         Some(old) if is_live(old.state) && old.restarts < new.restarts && failure.restarts == new.restarts => {
-            let reason = message(new).unwrap_or_else(|| format!("service '{}' has failed", failure.service));
+            let reason =
+                message(new).map_or_else(|| EndReason::ServiceFailed(failure.service.clone()), EndReason::Reported);
             let mut transitions =
                 vec![of_service(Transition::Ended { reason, exit_code: failure.exit_code, failed: true })];
             transitions.extend(of_task(Some(&TaskStatus { restarts: new.restarts, ..old.clone() })));
@@ -36,7 +38,7 @@ pub(super) fn transitions(
         transitions.push(Transition::Ready);
     }
     match (same_attempt.and_then(TaskStatus::unhealthy_service), new.unhealthy_service()) {
-        (None, Some(reason)) => transitions.push(of_service(Transition::Unhealthy(reason.to_string()))),
+        (None, Some(reason)) => transitions.push(of_service(Transition::Unhealthy(Some(reason.to_string())))),
         (Some(_), None) if is_ready => transitions.push(of_service(Transition::Healthy)),
         _ => {}
     }

@@ -1,42 +1,16 @@
 //! Derives task events from two successive reports. Reports can skip states, and even whole runs while the worker is
 //! disconnected.
 
-use crate::event::{Category, NewEvent};
+use super::body::{EndReason, TaskEvent, Transition};
 use crate::flows::Flows;
 use crate::flows::tasks::Task;
 use longshore_wire::deployment::{Change, Phase};
-use longshore_wire::level::{EXPLAINED_ENDS, SINGLE_END, UNKNOWN_STOPS};
-use longshore_wire::replay;
-use longshore_wire::schedule::RunResult;
+use longshore_wire::level::{SINGLE_END, UNKNOWN_STOPS};
 use longshore_wire::task::TaskState::{self, Failed, Paused, Pending, Running, Starting, Stopping};
 use longshore_wire::task::TaskStatus;
 
-/// A change in a task's lifecycle or health, which is recorded as one event.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Transition {
-    Started,
-    Ready,
-    Paused,
-    Resumed,
-    /// The task's process exited, or the task was lost or removed.
-    Ended {
-        reason: String,
-        exit_code: Option<i32>,
-        /// Whether the exit counts as a failure, as opposed to a completion or a deliberate stop.
-        failed: bool,
-    },
-    /// One run of a scheduled task finished.
-    RunEnded(RunResult),
-    /// The health check failed for this reason.
-    Unhealthy(String),
-    /// The health check passes again after a failure.
-    Healthy,
-    /// The transition is that of this service of a Compose project.
-    OfService(String, Box<Self>),
-}
-
 /// Returns the events for a change of one task. `flows` is the state before the change.
-pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -> Vec<NewEvent> {
+pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -> Vec<TaskEvent> {
     let Some(task) = now.or(before) else { return Vec::new() };
     let [old, new] = [before, now].map(|task| task.and_then(|task| task.status.as_ref()));
     // A task is `unknown` while its health check cannot run: its process is running, but does not count as ready.
@@ -45,9 +19,9 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
     let failure_kind = |task: &Task| task.recorded_change_failure().map(|_| (task.attempt(), task.phase()));
     let is_new_failure = before.and_then(failure_kind) != failure_kind(task);
     let rollback = now.and_then(Task::change).filter(|change| is_new_failure && change.phase == Phase::RolledBack);
-    let transitions = match (unchecked.as_ref().or(old), new) {
+    let mut transitions = match (unchecked.as_ref().or(old), new) {
         (old, Some(new)) if rollback.is_some() => {
-            let mut transitions = failed_trial_transitions(flows.level(), old, task);
+            let mut transitions = failed_trial_transitions(old, task);
             transitions.extend(transitions_with_health(flows.level(), None, new));
             transitions
         }
@@ -57,79 +31,38 @@ pub(super) fn events(flows: &Flows, before: Option<&Task>, now: Option<&Task>) -
         (Some(old), None) if is_live(old.state) || old.state == Paused => {
             let (reason, failed) = match before {
                 _ if flows.nodes().node(task.node).is_none_or(|node| node.is_disconnected()) => {
-                    ("its worker was lost", true)
+                    (EndReason::WorkerLost, true)
                 }
-                Some(before) if before.must_stop() => ("it was stopped", false),
-                _ if now.is_none() => ("it was removed from its worker", false),
-                _ => ("its worker no longer has it", true),
+                Some(before) if before.must_stop() => (EndReason::Stopped, false),
+                _ if now.is_none() => (EndReason::Removed, false),
+                _ => (EndReason::Missing, true),
             };
-            vec![Transition::Ended { reason: reason.to_owned(), exit_code: None, failed }]
+            vec![Transition::Ended { reason, exit_code: None, failed }]
         }
         _ => Vec::new(),
     };
-    let mut events: Vec<_> = transitions.into_iter().map(|it| describe(flows, task, it, false)).collect();
-    if let Some(reason) = now.and_then(Task::recorded_change_failure)
+    if let Some(failure) = now.and_then(Task::recorded_change_failure)
         && is_new_failure
     {
-        let failed = task_event(flows, task, "rollout.task_failed", &reason)
-            .with("reason", reason)
-            .with("version", task.version);
-        let exit_code = rollback.and_then(|change| change.exit_code);
-        events.push(failed.with("rolled_back", rollback.is_some()).with("exit_code", exit_code));
+        let (version, exit_code) = (task.version, rollback.and_then(|change| change.exit_code));
+        transitions.push(Transition::ChangeFailed { version, failure, rolled_back: rollback.is_some(), exit_code });
     }
-    events
-}
-
-/// Creates the event for one transition.
-fn describe(flows: &Flows, task: &Task, transition: Transition, is_of_service: bool) -> NewEvent {
-    let event = |kind, description: &str| task_event(flows, task, kind, description);
-    let ended = |reason: &str| {
-        if is_of_service && flows.level() >= EXPLAINED_ENDS {
-            event("task.ended", &format!("reports that {reason}"))
-        } else if flows.nodes().has_deployments() && replay::starts_with_ended(reason) {
-            event("task.ended", reason)
-        } else {
-            event("task.ended", &format!("ended: {reason}"))
-        }
+    transitions.extend(super::delivery::transitions(before, now));
+    let event = |transition| TaskEvent {
+        task: task.id.clone(),
+        instance: task.instance.clone(),
+        app: task.app.clone(),
+        node: flows.nodes().node_ref(task.node),
+        version: task.current_status().map(|_| task.running_version()),
+        restarts: task.status.as_ref().map(|status| status.restarts),
+        transition,
     };
-    match transition {
-        Transition::Started => event("task.started", "started")
-            .with("version", task.current_status().map(|_| task.running_version()))
-            .with("restarts", task.status.as_ref().map(|status| status.restarts)),
-        Transition::Ready => event("task.ready", "is ready"),
-        Transition::Paused => event("task.paused", "is paused"),
-        Transition::Resumed => event("task.resumed", "runs again"),
-        Transition::Ended { reason, exit_code, failed } => {
-            ended(&reason).with("reason", reason).with("exit_code", exit_code).with("failed", failed)
-        }
-        Transition::RunEnded(run) => ended(&super::runs::result_reason(&run))
-            .with("reason", super::runs::result_reason(&run))
-            .with("exit_code", run.exit_code)
-            .with("failed", run.failure.is_some())
-            .with("started", run.started_ms)
-            .with("duration_ms", run.duration_ms)
-            .with("skipped", run.skipped),
-        Transition::Unhealthy(reason) => {
-            event("task.unhealthy", &format!("is unhealthy: {reason}")).with("reason", reason)
-        }
-        Transition::Healthy => event("task.healthy", "is healthy again"),
-        Transition::OfService(service, inner) => describe(flows, task, *inner, true).with("service", service),
-    }
-}
-
-/// Creates an event about a task. `description` continues a sentence that starts with the task's name.
-pub(super) fn task_event(flows: &Flows, task: &Task, kind: &str, description: &str) -> NewEvent {
-    let worker = flows.nodes().node_name(task.node);
-    NewEvent::new(Category::Tasks, kind, format!("task {} on {worker} {description}", task.id))
-        .with("task", &task.id)
-        .with("instance", &task.instance)
-        .with("app", &task.app)
-        .with_node(task.node, &worker)
+    transitions.into_iter().map(event).collect()
 }
 
 /// Derives the transitions up to the failure that made the worker roll back. The task's status already describes the
 /// version that it returned to, so only its `change` has the result of the failed run.
-fn failed_trial_transitions(level: u32, old: Option<&TaskStatus>, task: &Task) -> Vec<Transition> {
+fn failed_trial_transitions(old: Option<&TaskStatus>, task: &Task) -> Vec<Transition> {
     let Some(Change { reason, exit_code, .. }) = task.change() else { return Vec::new() };
     let mut transitions = Vec::new();
     let live = old.filter(|old| is_live(old.state));
@@ -138,9 +71,9 @@ fn failed_trial_transitions(level: u32, old: Option<&TaskStatus>, task: &Task) -
         |old: &TaskStatus| old.deployment.as_ref().is_some_and(|reported| reported.change.is_some());
     let was_on_trial = live.is_some_and(|old| old.revision >= task.attempt() && !has_pending_change(old));
     if live.is_some() && !was_on_trial {
-        transitions.push(Transition::Ended { reason: "it was replaced".to_owned(), exit_code: None, failed: false });
+        transitions.push(Transition::Ended { reason: EndReason::Replaced, exit_code: None, failed: false });
     }
-    let reason = reason.as_ref().map_or_else(|| exit_reason(level, *exit_code), ToString::to_string);
+    let reason = EndReason::new(reason.as_ref(), *exit_code);
     transitions.push(Transition::Ended { reason, exit_code: *exit_code, failed: true });
     transitions
 }
@@ -156,8 +89,7 @@ fn transitions_with_health(level: u32, old: Option<&TaskStatus>, new: &TaskStatu
         old.filter(|old| old.started_revision() == new.started_revision()).and_then(|old| old.health.as_ref());
     let has_failed = health.failures > old_health.map_or(0, |before| before.failures);
     if has_failed {
-        let reason = health.reason.as_ref().map_or_else(|| "it has recovered since".to_owned(), ToString::to_string);
-        transitions.insert(0, Transition::Unhealthy(reason));
+        transitions.insert(0, Transition::Unhealthy(health.reason.as_ref().map(ToString::to_string)));
     }
     if health.reason.is_none() && (has_failed || old_health.is_some_and(|before| before.reason.is_some())) {
         transitions.push(Transition::Healthy);
@@ -179,7 +111,7 @@ fn is_unhealthy(status: &TaskStatus) -> bool {
 fn process_transitions(level: u32, old: Option<&TaskStatus>, new: &TaskStatus) -> Vec<Transition> {
     let mut transitions = Vec::new();
     if old.is_some_and(|old| old.started_revision() != new.started_revision() && is_live(old.state)) {
-        transitions.push(Transition::Ended { reason: "it was replaced".to_owned(), exit_code: None, failed: false });
+        transitions.push(Transition::Ended { reason: EndReason::Replaced, exit_code: None, failed: false });
     }
     let old = old.filter(|old| old.started_revision() == new.started_revision());
     let old_is_stopping = old.is_some_and(is_stopping);
@@ -191,7 +123,7 @@ fn process_transitions(level: u32, old: Option<&TaskStatus>, new: &TaskStatus) -
     if new.restarts > old.map_or(0, |old| old.restarts.saturating_add(is_end_recorded(old).into())) {
         let exit_code = if has_exited(new) { None } else { new.exit_code };
         let failed = !old_is_stopping && exit_is_failure;
-        transitions.push(Transition::Ended { reason: exit_reason(level, exit_code), exit_code, failed });
+        transitions.push(Transition::Ended { reason: EndReason::of_exit(exit_code), exit_code, failed });
     }
     let old = old.filter(|old| old.restarts == new.restarts);
     let old_state = old.map_or(Pending, |old| old.state);
@@ -207,7 +139,7 @@ fn process_transitions(level: u32, old: Option<&TaskStatus>, new: &TaskStatus) -
             if old_state != Paused && !is_live(old_state) && new.exit_code.is_some() {
                 transitions.push(Transition::Started);
             }
-            let reason = new.message.as_ref().map_or_else(|| exit_reason(level, new.exit_code), ToString::to_string);
+            let reason = EndReason::new(new.message.as_ref(), new.exit_code);
             let failed = state == Failed || (state == Pending && !old_is_stopping && exit_is_failure);
             transitions.push(Transition::Ended { reason, exit_code: new.exit_code, failed });
         }
@@ -225,15 +157,6 @@ pub(super) const fn is_live(state: TaskState) -> bool {
 /// is waiting to be restarted.
 fn has_exited(status: &TaskStatus) -> bool {
     status.state.is_final() || (status.state == Pending && (status.exit_code.is_some() || status.restarts > 0))
-}
-
-/// Describes an exit code for the text of an event.
-fn exit_reason(level: u32, code: Option<i32>) -> String {
-    match code {
-        Some(code) => format!("exit code {code}"),
-        None if level >= EXPLAINED_ENDS => "the cause is unknown; its machine may have lost power or rebooted".into(),
-        None => "its exit code was not reported".into(),
-    }
 }
 
 #[cfg(test)]
@@ -302,12 +225,10 @@ mod tests {
     #[test]
     fn first_run_without_an_exit_code_ends_once() {
         let reports = [(1, 0, Running, None), (1, 0, Pending, None), (1, 1, Starting, None)];
-        let ended = "Failed(its exit code was not reported)";
+        let ended = "Failed(the cause is unknown; its machine may have lost power or rebooted)";
         assert_eq!(format_transitions(&reports), format!("Started Ready {ended} Started"));
         assert_eq!(format_transitions(&[reports[0], reports[2]]), format_transitions(&reports));
         assert_eq!(format_at_level(SINGLE_END - 1, &reports), format!("Started Ready {ended} {ended} Started"));
-        let explained = "Failed(the cause is unknown; its machine may have lost power or rebooted)";
-        assert_eq!(format_at_level(EXPLAINED_ENDS, &reports), format!("Started Ready {explained} Started"));
     }
 
     #[test]

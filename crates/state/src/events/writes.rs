@@ -1,7 +1,7 @@
 //! Audit events for writes to keys, leases and topics. They name the affected objects, and never include a value.
 
+use super::body::{Action, WriteKind};
 use crate::command::Command;
-use crate::event::{Category, NewEvent, list_names};
 use crate::outcome::Reply;
 use crate::topics::TopicCommand;
 use longshore_wire::kv::{KvReply, KvRequest, TxnOp};
@@ -10,12 +10,7 @@ use longshore_wire::level::PIN_KEY;
 /// A summary of a data command: the objects that it writes, without their values.
 #[derive(Debug)]
 pub struct DataWrite {
-    /// The event kind, such as `kv.put`.
-    pub kind: &'static str,
-    /// The name of the event detail that holds the object.
-    field: &'static str,
-    /// The start of the event's text, such as "wrote key".
-    verb: &'static str,
+    kind: WriteKind,
     /// The names of the keys, leases, topics or groups that the command writes.
     objects: Vec<String>,
     /// The objects that a transaction writes if its conditions do not hold.
@@ -25,24 +20,28 @@ pub struct DataWrite {
 impl DataWrite {
     /// Summarizes a command; `None` if it does not write data.
     pub fn from_command(command: &Command) -> Option<Self> {
-        let write =
-            |kind, verb, field, object| Self { kind, field, verb, objects: vec![object], otherwise: Vec::new() };
+        let write = |kind, object| Self { kind, objects: vec![object], otherwise: Vec::new() };
         Some(match command {
-            Command::Kv(KvRequest::Put { key, .. }) => write("kv.put", "wrote key", "key", key.clone()),
-            Command::Kv(KvRequest::Delete { key, .. }) => write("kv.delete", "deleted key", "key", key.clone()),
-            Command::GrantLease { .. } => write("lease.granted", "granted lease", "lease", String::new()),
-            Command::RevokeLease { lease, .. } => write("lease.revoked", "revoked lease", "lease", lease.to_string()),
-            Command::Append(append) => write("topic.append", "appended to topic", "topic", append.topic.clone()),
+            Command::Kv(KvRequest::Put { key, .. }) => write(WriteKind::Put, key.clone()),
+            Command::Kv(KvRequest::Delete { key, .. }) => write(WriteKind::Delete, key.clone()),
+            Command::GrantLease { .. } => write(WriteKind::GrantLease, String::new()),
+            Command::RevokeLease { lease, .. } => write(WriteKind::RevokeLease, lease.to_string()),
+            Command::Append(append) => write(WriteKind::Append, append.topic.clone()),
             Command::Topic(TopicCommand::Commit(commit)) => {
-                write("topic.commit", "committed offsets of", "group", format!("{}/{}", commit.topic, commit.group))
+                write(WriteKind::Commit, format!("{}/{}", commit.topic, commit.group))
             }
             Command::Txn(txn) => {
                 let [objects, otherwise] =
                     [&txn.then, &txn.otherwise].map(|ops| ops.iter().filter_map(describe_operation).collect());
-                Self { kind: "kv.txn", field: "operations", verb: "ran a transaction:", objects, otherwise }
+                Self { kind: WriteKind::Txn, objects, otherwise }
             }
             _ => return None,
         })
+    }
+
+    /// The kind of the event, such as `kv.put`.
+    pub const fn kind(&self) -> &'static str {
+        self.kind.words().0
     }
 
     /// The objects that the command actually changed, given its reply.
@@ -55,18 +54,14 @@ impl DataWrite {
         }
     }
 
-    /// Builds the audit event; `None` if the reply shows that nothing changed.
-    pub(super) fn into_event(self, reply: &Reply) -> Option<NewEvent> {
-        let Self { kind, field, verb, .. } = self;
+    /// Returns the audit event; `None` if the reply shows that nothing changed.
+    pub(super) fn into_action(self, reply: &Reply) -> Option<Action> {
+        let kind = self.kind;
         let objects = self.changed_objects(reply);
-        let event = NewEvent::new(Category::Data, kind, format!("{verb} {}", list_names(&objects)));
         Some(match (kind, objects.first()?.as_str()) {
-            ("kv.put", PIN_KEY) => NewEvent::action("cluster.level_held", "pinned the feature level".to_owned()),
-            ("kv.delete", PIN_KEY) => {
-                NewEvent::action("cluster.level_released", "unpinned the feature level".to_owned())
-            }
-            ("kv.txn", _) => event.with(field, &objects),
-            (_, object) => event.with(field, object),
+            (WriteKind::Put, PIN_KEY) => Action::PinLevel,
+            (WriteKind::Delete, PIN_KEY) => Action::UnpinLevel,
+            _ => Action::Write { kind, objects },
         })
     }
 }

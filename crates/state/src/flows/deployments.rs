@@ -79,7 +79,7 @@ pub(crate) struct CatchUp {
     /// When the worker first reported the new specification, in Unix milliseconds.
     switched_ms: Option<u64>,
     /// How the new specification first failed, if it did so within [`CATCH_UP_WATCH_MS`].
-    failure: Option<StatusMessage>,
+    pub(super) failure: Option<StatusMessage>,
     /// Since when the new specification has worked. After a stable run, this no longer changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     working_ms: Option<u64>,
@@ -212,29 +212,6 @@ impl Task {
     /// Whether the worker has kept the task's process although the revision has reached `revision`.
     pub(crate) fn was_not_restarted_since(&self, revision: u64) -> bool {
         self.deployment_status().is_some_and(|reported| reported.started_revision < revision)
-    }
-
-    /// Like `Verdicts::change_failure`, but includes a failed catch-up from which the task has recovered.
-    pub(crate) fn recorded_change_failure(&self) -> Option<String> {
-        let version = self.version;
-        let Some(change) = self.change() else {
-            let failure = self.deployment.as_ref()?.catch_up.as_ref()?.failure.as_ref()?;
-            return Some(format!("failed after it caught up to version {version}: {failure}"));
-        };
-        let reason = change.reason.as_ref().map_or_else(|| "no reason was reported".to_owned(), ToString::to_string);
-        match change.phase {
-            Phase::PrepareFailed if let Some(refusal) = &self.deployment_status()?.refusal => Some(refusal.clone()),
-            Phase::RolledBack if self.is_hand_run() => Some(format!("rolled back because {reason}")),
-            Phase::PrepareFailed => Some(format!("cannot prepare version {version}: {reason}")),
-            Phase::RolledBack if self.running_version() == version => {
-                Some(format!("rolled back because the change failed: {reason}"))
-            }
-            Phase::RolledBack => Some(format!(
-                "rolled back to version {} because version {version} failed: {reason}",
-                self.running_version()
-            )),
-            _ => None,
-        }
     }
 
     /// Moves the task to a new revision, so that the control node sends it to the worker again without forcing a

@@ -35,7 +35,7 @@ impl Verdicts<'_> {
     /// there, or it has been failing since the worker caught up.
     pub fn change_failure(self, task: &Task) -> Option<String> {
         let failure = task.recorded_change_failure()?;
-        (task.phase().is_some_and(Phase::is_failure) || self.of(task).is_failing()).then_some(failure)
+        (task.phase().is_some_and(Phase::is_failure) || self.of(task).is_failing()).then(|| failure.to_string())
     }
 
     /// Whether a task works with its newest secret values, or has had a stable run since it failed with them.

@@ -244,7 +244,7 @@ fn change_reason(task: &Task) -> Option<String> {
     Some(match change.phase {
         Phase::Downloading => format!("downloading version {version}{detail}"),
         Phase::Preparing => format!("preparing version {version}{detail}"),
-        Phase::PrepareFailed | Phase::RolledBack => task.recorded_change_failure()?,
+        Phase::PrepareFailed | Phase::RolledBack => task.recorded_change_failure()?.to_string(),
         Phase::Staged => format!("version {version} is staged, and waits for the window"),
         Phase::Due => format!("version {version} is staged, and waits for its rollout wave"),
         Phase::AfterRun => format!("version {version} takes effect after the current run"),

@@ -4,14 +4,18 @@ use super::State;
 use crate::auth::admission::AdmissionCommand;
 use crate::command::Command;
 use crate::event::CLUSTER_ACTOR;
+use crate::events::body::{Action, EventBody, NodeChange, NodeEvent};
 use crate::events::read::Event;
+use crate::events::stored::event_json;
 use crate::events::{actions, changes};
 use crate::flows::Flows;
 use crate::nodes::record::WorkerNode;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::problems::{OpenProblems, ProblemCommand};
 use crate::topics::TopicCommand;
+use longshore_wire::Failure;
 use longshore_wire::level::{STORED_SETTINGS, TOPICS};
+use longshore_wire::topic::{EVENTS, Page, Read};
 
 impl State {
     /// Executes a command, and records its audit event and the events for the changes that it causes.
@@ -75,13 +79,21 @@ impl State {
             && let Some(action) = actions::audit_event(&before, command, reply)
         {
             // Avoid a duplicate: an operator's removal of a node is both an action and a change of the same kind.
-            changes.retain(|change| change.kind != action.kind);
-            self.topics.record_event(level, who, ctx.now_ms, &action);
+            if matches!(action, Action::RemoveNode(_)) {
+                changes
+                    .retain(|change| !matches!(change, EventBody::Node(NodeEvent { change: NodeChange::Removed, .. })));
+            }
+            self.topics.record_event(level, who, ctx.now_ms, &EventBody::Action(action));
         }
         for change in &changes {
-            self.topics.record_event(level, CLUSTER_ACTOR, ctx.now_ms, change);
+            self.record_event(ctx, change);
         }
         outcome
+    }
+
+    /// Records an event that the cluster itself has caused.
+    pub(super) fn record_event(&mut self, ctx: ApplyContext, event: &EventBody) {
+        self.topics.record_event(self.flows.level(), CLUSTER_ACTOR, ctx.now_ms, event);
     }
 
     /// Updates the secrets of the tasks on workers whose labels or credential the command may have changed.
@@ -115,7 +127,7 @@ impl State {
 
     pub(super) fn announce_problem(&mut self, ctx: ApplyContext, command: &ProblemCommand) -> Outcome {
         if let Some(event) = self.problems.apply(command) {
-            self.topics.record_event(self.flows.level(), CLUSTER_ACTOR, ctx.now_ms, event);
+            self.record_event(ctx, &EventBody::Worded(event.clone()));
         }
         Ok(Reply::Done)
     }
@@ -127,6 +139,18 @@ impl State {
     /// The id of the newest event; 0 before the first.
     pub fn last_event_id(&self) -> u64 {
         self.topics.last_event_id()
+    }
+
+    /// Reads one page of a topic from this replica, without waiting for new records. Events are returned as JSON.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown topic, and `Invalid` for an unknown partition or an offset in the future.
+    pub fn read_topic(&self, read: &Read) -> Result<Page, Failure> {
+        if read.topic == EVENTS {
+            self.topics.read(read, |record| event_json(record).into_owned())
+        } else {
+            self.topics.read(read, |record| record.value.to_vec())
+        }
     }
 
     /// Iterates over the stored events after `id`, oldest first, without their command lines.

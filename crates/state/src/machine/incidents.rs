@@ -2,7 +2,8 @@
 
 use crate::command::Command;
 use crate::diff::Changed;
-use crate::event::{AUDIT_DROPPED_KIND, CLUSTER_ACTOR, Category, NewEvent};
+use crate::event::{AUDIT_DROPPED_KIND, NewEvent};
+use crate::events::body::{DataChange, DataEvent, EventBody};
 use crate::flows::Flows;
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
@@ -14,10 +15,6 @@ use longshore_wire::NodeId;
 use longshore_wire::level::{CATCH_UP_WAVES, INCIDENTS};
 use longshore_wire::task::{DesiredNodeState, TaskStatus};
 use longshore_wire::topic::EVENTS;
-
-/// Kinds of incident, each with the kind of its event.
-const DATA_LOST: (IncidentKind, &str) = (IncidentKind::DataLost, "data.lost");
-const RUN_LOST: (IncidentKind, &str) = (IncidentKind::RunLost, "task.run_lost");
 
 impl State {
     pub const fn incidents(&self) -> &Incidents {
@@ -90,15 +87,14 @@ impl State {
                 && old.and_then(Task::data_contents) != Some(contents)
                 && self.flows.data_recorder().update_known_data(new, contents)
             {
-                let text = "started with an empty data directory, although it had data before";
-                self.record_task_loss(ctx, before, DATA_LOST, (&new.instance, new.node), text);
+                self.record_task_loss(ctx, before, (&new.instance, new.node), DataChange::StartedEmpty);
             }
             let Some(old) = old else {
                 new.into_iter().for_each(|task| self.track_moved_task(ctx, before, task));
                 continue;
             };
-            if let Some(text) = self.describe_lost_run(old, new) {
-                self.record_task_loss(ctx, before, RUN_LOST, (&old.instance, old.node), text);
+            if let Some(loss) = self.lost_run(old, new) {
+                self.record_task_loss(ctx, before, (&old.instance, old.node), loss);
             }
             if let Some(new) = new.filter(|new| new.reported_data_note() != old.reported_data_note()) {
                 self.track_data_note(ctx, before, new);
@@ -113,7 +109,7 @@ impl State {
             && self.level() >= CATCH_UP_WAVES
             && self.flows.data().has_left_files_behind(task)
         {
-            self.record_task_loss(ctx, before, DATA_LOST, (&task.instance, task.node), note);
+            self.record_task_loss(ctx, before, (&task.instance, task.node), DataChange::Lost(note.clone()));
         }
     }
 
@@ -122,9 +118,8 @@ impl State {
         for left in reported.iter().filter_map(|status| before.data().late_files(worker, status)) {
             let mut tasks = before.tasks.of_instance(&left.instance);
             if let Some(successor) = tasks.find(|task| task.data_note.is_some() && task.group == left.group) {
-                let text =
-                    format!("started without the files that were written on '{}' during its outage", left.node_name);
-                self.record_task_loss(ctx, before, DATA_LOST, (&left.instance, successor.node), &text);
+                let loss = DataChange::LateFiles(left.node_name.clone());
+                self.record_task_loss(ctx, before, (&left.instance, successor.node), loss);
             }
         }
     }
@@ -135,19 +130,15 @@ impl State {
         let key = IncidentKey::new(IncidentKind::DataLost, &task.instance, Some(task.node));
         let started_ms = self.flows.instances.get(&task.instance).map_or(0, |instance| instance.started_ms);
         if self.incidents.get(&key).is_none_or(|incident| incident.time_ms < started_ms) {
-            self.record_task_loss(ctx, before, DATA_LOST, (&task.instance, task.node), &note.text);
+            self.record_task_loss(ctx, before, (&task.instance, task.node), DataChange::Lost(note.text.clone()));
         }
     }
 
     /// Records what an adoption has changed and left behind. It may happen at night, and the task's note ends with its run.
     fn track_adoption_note(&mut self, ctx: ApplyContext, before: &Flows, task: &Task) {
         let Some(note) = task.reported_data_note().filter(|note| note.is_of_adoption) else { return };
-        let name = before.nodes().node_name(task.node);
-        let event =
-            NewEvent::new(Category::Tasks, "task.adopted", format!("{} on {name} {}", task.instance, note.text));
-        let event = event.with_node(task.node, &name).with("instance", &task.instance).with("note", &note.text);
-        let level = self.level();
-        self.topics.record_event(level, CLUSTER_ACTOR, ctx.now_ms, &event);
+        let (node, change) = (before.nodes().node_ref(task.node), DataChange::Adopted(note.text.clone()));
+        self.record_event(ctx, &EventBody::Data(DataEvent { instance: task.instance.clone(), node, change }));
     }
 
     /// Records the loss of the data that a replacement still lacks when it becomes ready.
@@ -155,40 +146,36 @@ impl State {
         if self.nodes().node(node).is_some_and(|node| node.desired_state == DesiredNodeState::Ready) {
             for name in before.data().missing_data(node) {
                 self.flows.locations.forget_known_data(node, Some(name));
-                let text = "starts empty, because the data of the replaced machine was not loaded";
-                self.record_task_loss(ctx, before, DATA_LOST, (name, node), text);
+                self.record_task_loss(ctx, before, (name, node), DataChange::NotLoaded);
             }
         }
     }
 
-    fn describe_lost_run(&self, old: &Task, new: Option<&Task>) -> Option<&'static str> {
+    fn lost_run(&self, old: &Task, new: Option<&Task>) -> Option<DataChange> {
         let lost_runs = |task: &Task| task.schedule_status().map_or(0, |schedule| schedule.lost_runs);
         let is_gone = new.is_none_or(|new| new.status.is_none() && old.status.is_some());
         let is_connected = self.nodes().node(old.node).is_some_and(|node| !node.is_disconnected());
         if new.is_some_and(|new| lost_runs(new) > lost_runs(old)) {
-            Some("lost a scheduled run to a reboot, a power cut or an expired lease")
+            Some(DataChange::RunLost)
         } else if is_gone && old.has_unfinished_run() && !(old.must_stop() && is_connected) {
-            Some("was lost before it reported the end of a scheduled run")
+            Some(DataChange::RunUnreported)
         } else {
             None
         }
     }
 
-    /// Records an incident of an instance on a worker, and an event of the given kind.
+    /// Records an incident of an instance on a worker, and its event.
     fn record_task_loss(
         &mut self,
         ctx: ApplyContext,
         before: &Flows,
-        (kind, event_kind): (IncidentKind, &str),
         (instance, node): (&str, NodeId),
-        predicate: &str,
+        loss: DataChange,
     ) {
-        let name = before.nodes().node_name(node);
-        let text = format!("{instance} on {name} {predicate}");
-        let event = NewEvent::new(Category::Tasks, event_kind, text.clone()).with_node(node, &name);
-        let level = self.level();
-        self.topics.record_event(level, CLUSTER_ACTOR, ctx.now_ms, &event.with("instance", instance));
-        self.record_incident(ctx, IncidentKey::new(kind, instance, Some(node)), Some(text));
+        let kind = if loss.is_lost_run() { IncidentKind::RunLost } else { IncidentKind::DataLost };
+        let event = DataEvent { instance: instance.to_owned(), node: before.nodes().node_ref(node), change: loss };
+        self.record_incident(ctx, IncidentKey::new(kind, instance, Some(node)), Some(event.to_string()));
+        self.record_event(ctx, &EventBody::Data(event));
     }
 
     /// Records the automatic rollbacks that a command has started. Those of a lower feature level count from now.

@@ -1,7 +1,7 @@
 //! Outbox commands and their events. They span tasks, which give the right to deliver, and topics.
 
 use crate::diff::Changed;
-use crate::event::{CLUSTER_ACTOR, Category, NewEvent};
+use crate::events::body::{EventBody, GapCause, OutboxChange, OutboxEvent};
 use crate::flows::Flows;
 use crate::flows::rights::is_plain_topic;
 use crate::flows::tasks::Task;
@@ -75,9 +75,8 @@ impl State {
         }
         for node in Vec::from_iter(self.nodes().removed_since(before.nodes())) {
             for backlog in self.outboxes.clone().on(node) {
-                let text = format!("still held {} records when the worker was removed", backlog.records);
-                let event = backlog_event(before, node, backlog, "outbox.stranded", &text);
-                self.record_outbox_loss(ctx, node, &backlog.topic, &event);
+                let change = OutboxChange::Stranded { records: backlog.records, bytes: backlog.bytes };
+                self.record_outbox_loss(ctx, outbox_event(before, node, (&backlog.app, &backlog.topic), change));
             }
             self.outboxes.mark_removed(node, self.flows.nodes());
         }
@@ -107,19 +106,17 @@ impl State {
         self.mark_arrived_records(node);
         let missing = delivered.missing;
         let is_repeat = delivered.appended == 0 && !batch.appends.is_empty();
-        let text = if *corrupt > 0 && !is_repeat {
-            format!("lost {corrupt} appends, which are corrupt on the worker's disk")
+        let cause = if *corrupt > 0 && !is_repeat {
+            GapCause::Corrupt
         } else if missing > 0 && batch.appends.is_empty() {
-            format!("lost {missing} records: the cluster was restored, and the worker no longer has them")
+            GapCause::Restored
         } else if missing > 0 {
-            format!(
-                "continues after {missing} records that the topic lacks: the cluster was restored, the topic was created again, or the worker lost files"
-            )
+            GapCause::Skipped
         } else {
             return Ok(Reply::Done);
         };
-        let event = outbox_event(&self.flows, node, (app, topic), "outbox.gap", &text);
-        self.record_outbox_loss(ctx, node, topic, &event.with("missing", missing).with("corrupt", corrupt));
+        let change = OutboxChange::Gap { cause, missing, corrupt: *corrupt };
+        self.record_outbox_loss(ctx, outbox_event(&self.flows, node, (app, topic), change));
         Ok(Reply::Done)
     }
 
@@ -154,21 +151,20 @@ impl State {
             if let Some(blockage) = &backlog.blocked
                 && !is_blocked_in(&earlier, backlog)
             {
-                let event = backlog_event(&self.flows, node, backlog, "outbox.blocked", &format!("is {blockage}"));
-                self.record_outbox_event(ctx, &event.with("reason", &blockage.cause));
+                let OutboxBacklog { app, topic, records, bytes, .. } = backlog;
+                let change = OutboxChange::Blocked { blockage: blockage.clone(), records: *records, bytes: *bytes };
+                self.record_event(ctx, &EventBody::Outbox(outbox_event(&self.flows, node, (app, topic), change)));
             }
         }
         for backlog in &earlier {
+            let queue = (backlog.app.as_str(), backlog.topic.as_str());
             if has_skipped_oldest(backlog, backlogs) {
-                let text = format!("lost undelivered records from the worker's disk; it last held {}", backlog.records);
-                let event = outbox_event(&self.flows, node, (&backlog.app, &backlog.topic), "outbox.gap", &text);
-                let event = event.with("missing", backlog.records).with("corrupt", 0);
-                self.record_outbox_loss(ctx, node, &backlog.topic, &event);
+                let change = OutboxChange::Gap { cause: GapCause::Vanished, missing: backlog.records, corrupt: 0 };
+                self.record_outbox_loss(ctx, outbox_event(&self.flows, node, queue, change));
             }
             if backlog.blocked.is_some() && !is_blocked_in(backlogs, backlog) {
-                let queue = (backlog.app.as_str(), backlog.topic.as_str());
-                let event = outbox_event(&self.flows, node, queue, "outbox.unblocked", "is no longer blocked");
-                self.record_outbox_event(ctx, &event);
+                let event = outbox_event(&self.flows, node, queue, OutboxChange::Unblocked);
+                self.record_event(ctx, &EventBody::Outbox(event));
             }
         }
         self.outboxes.set_backlogs(node, backlogs.to_vec());
@@ -185,15 +181,10 @@ impl State {
             .mark_arrived(node, |topic, id| expects_none || id.number < topics.stream_position(topic, id.stream).1);
     }
 
-    fn record_outbox_loss(&mut self, ctx: ApplyContext, node: NodeId, topic: &str, event: &NewEvent) {
-        self.record_outbox_event(ctx, event);
-        let key = IncidentKey::new(IncidentKind::RecordsLost, topic, Some(node));
-        self.record_incident(ctx, key, Some(event.text.clone()));
-    }
-
-    fn record_outbox_event(&mut self, ctx: ApplyContext, event: &NewEvent) {
-        let level = self.level();
-        self.topics.record_event(level, CLUSTER_ACTOR, ctx.now_ms, event);
+    fn record_outbox_loss(&mut self, ctx: ApplyContext, event: OutboxEvent) {
+        let key = IncidentKey::new(IncidentKind::RecordsLost, &event.topic, Some(event.node.id));
+        self.record_incident(ctx, key, Some(event.describe().text));
+        self.record_event(ctx, &EventBody::Outbox(event));
     }
 }
 
@@ -213,16 +204,6 @@ fn declared_topics<'a>(flows: &'a Flows, app: &str) -> impl Iterator<Item = &'a 
     versions.flat_map(|version| version.manifest.flows.values()).flat_map(|flow| &flow.topics).map(String::as_str)
 }
 
-fn outbox_event(flows: &Flows, node: NodeId, (app, topic): (&str, &str), kind: &str, predicate: &str) -> NewEvent {
-    let name = flows.nodes().node_name(node);
-    NewEvent::new(Category::Tasks, kind, format!("the outbox of {app} on {name} for topic {topic} {predicate}"))
-        .with_node(node, &name)
-        .with("app", app)
-        .with("topic", topic)
-}
-
-fn backlog_event(flows: &Flows, node: NodeId, backlog: &OutboxBacklog, kind: &str, predicate: &str) -> NewEvent {
-    outbox_event(flows, node, (&backlog.app, &backlog.topic), kind, predicate)
-        .with("records", backlog.records)
-        .with("bytes", backlog.bytes)
+fn outbox_event(flows: &Flows, node: NodeId, (app, topic): (&str, &str), change: OutboxChange) -> OutboxEvent {
+    OutboxEvent { node: flows.nodes().node_ref(node), app: app.to_owned(), topic: topic.to_owned(), change }
 }

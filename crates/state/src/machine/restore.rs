@@ -1,7 +1,8 @@
 //! Moves the state to a new Raft group, when a snapshot is restored or a lost quorum is recovered.
 
 use crate::auth::credentials::{Credential, Holder};
-use crate::event::{CLUSTER_ACTOR, NewEvent};
+use crate::event::CLUSTER_ACTOR;
+use crate::events::body::EventBody;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::outcome::ApplyContext;
@@ -100,13 +101,7 @@ impl State {
         self.topics.skip_to(min_revision);
         let level = self.level();
         if level >= TOPICS {
-            let text = "the cluster was restored or recovered; events before this one may be missing".to_owned();
-            self.topics.record_event(
-                level,
-                CLUSTER_ACTOR,
-                seconds.saturating_mul(1000),
-                &NewEvent::action("cluster.restored", text),
-            );
+            self.topics.record_event(level, CLUSTER_ACTOR, seconds.saturating_mul(1000), &EventBody::Restored);
         }
         for mut node in self.nodes().iter().cloned().collect::<Vec<_>>() {
             node.generation.0 = node.generation.0.max(seconds);

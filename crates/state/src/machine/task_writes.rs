@@ -2,7 +2,8 @@
 //! decides for which consumer groups they may commit.
 
 use crate::command::{Command, Writer};
-use crate::event::{CLUSTER_ACTOR, Category, NewEvent};
+use crate::event::{Category, NewEvent};
+use crate::events::body::EventBody;
 use crate::flows::tasks::Task;
 use crate::machine::State;
 use crate::outcome::{ApplyContext, Outcome, Reply};
@@ -124,6 +125,6 @@ impl State {
             .with("app", app)
             .with("topic", topic)
             .with("group", group);
-        self.topics.record_event(self.level(), CLUSTER_ACTOR, ctx.now_ms, &event);
+        self.record_event(ctx, &EventBody::Worded(event));
     }
 }

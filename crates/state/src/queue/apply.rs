@@ -2,10 +2,10 @@
 
 use super::record::{Action, Attempt, Counts, End, Entry, Machine, OutputTail, Phase, Request, Target, TargetState};
 use super::{
-    Clearance, Job, Queue, QueueCommand, Usage, events, is_past_retention, must_expire, not_found, reboots, replay,
+    Clearance, Job, Queue, QueueCommand, QueueEvent, Usage, is_past_retention, must_expire, not_found, reboots, replay,
 };
 use crate::auth::Auth;
-use crate::event::{CLUSTER_ACTOR, NewEvent};
+use crate::event::CLUSTER_ACTOR;
 use crate::nodes::record::Node;
 use crate::nodes::selector::Selector;
 use crate::nodes::settings::MAX_NODES_PER_COMMAND;
@@ -96,7 +96,7 @@ impl QueueUpdate<'_> {
     pub(crate) fn cancel_revoked(&mut self) {
         let is_active = |entry: &Entry| entry.finished_ms.is_none() && !entry.must_stop;
         for seq in self.queue.select(|entry| is_active(entry) && self.is_revoked(&entry.request)) {
-            self.record(&events::revoked(&self.queue.entries[&seq].request));
+            self.record(QueueEvent::revoked(&self.queue.entries[&seq].request));
             self.close(seq, &End::TokenRevoked);
             self.request_stop(seq);
         }
@@ -146,8 +146,8 @@ impl QueueUpdate<'_> {
             self.queue.set_target(seq, *worker, Arc::clone(&waiting));
         }
         for workers in workers.chunks(MAX_NODES_PER_COMMAND) {
-            let event = events::added(request, workers, &self.auth.nodes);
-            self.topics.record_event(self.auth.nodes.level(), &request.who, self.ctx.now_ms, &event);
+            let event = QueueEvent::added(request, workers, &self.auth.nodes);
+            self.topics.record_event(self.auth.nodes.level(), &request.who, self.ctx.now_ms, &event.into());
         }
     }
 
@@ -241,8 +241,8 @@ impl QueueUpdate<'_> {
         let mut end = end.clone();
         end.shorten(MAX_TEXT_BYTES);
         let spares_site = entry.is_reboot() && matches!(end.state(), TargetState::Failed | TargetState::Unknown);
-        if let Some(event) = events::failed(&entry.request, job.worker, &end, &self.auth.nodes) {
-            self.record(&event);
+        if let Some(event) = QueueEvent::failed(&entry.request, job.worker, &end, &self.auth.nodes) {
+            self.record(event);
         }
         let clearance = self.target(job.seq, job.worker).clearance;
         self.store_with_output(job, self.ended(end), output);
@@ -270,7 +270,7 @@ impl QueueUpdate<'_> {
     fn expire(&mut self) {
         let now_ms = self.ctx.now_ms;
         for seq in self.queue.select(|entry| must_expire(entry, now_ms)) {
-            self.record(&events::expired(&self.queue.entries[&seq]));
+            self.record(QueueEvent::expired(&self.queue.entries[&seq]));
             self.close(seq, &End::Expired);
         }
         for seq in self.queue.select(|entry| is_past_retention(entry, &self.auth.nodes, now_ms)) {
@@ -326,9 +326,9 @@ impl QueueUpdate<'_> {
             && entry.counts.unfinished() == 0
         {
             entry.finished_ms = Some(self.ctx.now_ms);
-            let event = events::finished(entry);
+            let event = QueueEvent::finished(entry);
             self.queue.reseal(seq, None);
-            self.record(&event);
+            self.record(event);
         }
     }
 
@@ -344,7 +344,7 @@ impl QueueUpdate<'_> {
         request.token.is_some() && request.token != self.auth.tokens.get(&request.who).map(|token| token.digest)
     }
 
-    fn record(&mut self, event: &NewEvent) {
-        self.topics.record_event(self.auth.nodes.level(), CLUSTER_ACTOR, self.ctx.now_ms, event);
+    fn record(&mut self, event: QueueEvent) {
+        self.topics.record_event(self.auth.nodes.level(), CLUSTER_ACTOR, self.ctx.now_ms, &event.into());
     }
 }

@@ -1,68 +1,138 @@
-//! The events of the queue. Every reader sees them, so they contain neither arguments nor output.
+//! The events of the queue. Every reader sees them, so they contain neither arguments nor output. The types are stored.
 
 use super::record::{Action, End, Entry, Request, TargetState};
-use crate::event::{Category, NewEvent};
+use crate::event::{Category, NewEvent, NodeList, NodeRef};
 use crate::nodes::Nodes;
-use longshore_wire::{NodeId, shorten};
+use longshore_wire::{Digest, NodeId, RequestId, shorten};
+use serde::{Deserialize, Serialize};
 
 const MAX_NAME_BYTES: usize = 128;
 
-pub(super) fn added(request: &Request, workers: &[NodeId], nodes: &Nodes) -> NewEvent {
-    let mut event = NewEvent::action("queue.added", format!("queued {}", subject(request))).with("entry", request.id);
-    if let Action::File { write, .. } = &request.action {
-        let digest = request.blob.map(|blob| blob.digest);
-        event = event.with("path", &write.path).with("size", write.size).with("sha256", digest);
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct QueueEvent {
+    entry: RequestId,
+    /// The name of the executable or the file.
+    name: String,
+    is_file: bool,
+    change: Change,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Change {
+    Added {
+        workers: NodeList,
+        path: Option<String>,
+        size: Option<u64>,
+        digest: Option<Digest>,
+        /// The settings that `node configure` changes.
+        keys: Option<Vec<String>>,
+    },
+    Exited {
+        worker: NodeRef,
+        code: i32,
+    },
+    Failed {
+        worker: NodeRef,
+        state: TargetState,
+        message: String,
+    },
+    Expired {
+        waiting: usize,
+        total: usize,
+    },
+    TokenRevoked(String),
+    Finished {
+        done: usize,
+        failed: usize,
+        not_done: usize,
+        unknown: usize,
+    },
+}
+
+impl QueueEvent {
+    fn new(request: &Request, change: Change) -> Self {
+        let name = shorten(request.action.name().to_owned(), MAX_NAME_BYTES);
+        Self { entry: request.id, name, is_file: matches!(request.action, Action::File { .. }), change }
     }
-    if let Action::Upgrade = &request.action {
-        event = event.with("sha256", request.blob.map(|blob| blob.digest));
+
+    pub(super) fn added(request: &Request, workers: &[NodeId], nodes: &Nodes) -> Self {
+        let (path, size) = match &request.action {
+            Action::File { write, .. } => (Some(write.path.clone()), Some(write.size)),
+            _ => (None, None),
+        };
+        let is_configure = matches!(request.action, Action::Configure { .. });
+        let keys = is_configure.then(|| request.action.keys().into_iter().map(str::to_owned).collect());
+        // The blob of a command is its input, which a digest would let readers guess.
+        let digest = match request.action {
+            Action::File { .. } | Action::Upgrade => request.blob.map(|blob| blob.digest),
+            _ => None,
+        };
+        Self::new(request, Change::Added { workers: nodes.node_list(workers), path, size, digest, keys })
     }
-    if let Action::Configure { .. } = &request.action {
-        event = event.with("keys", request.action.keys());
+
+    /// The event for a job that did not succeed.
+    pub(super) fn failed(request: &Request, worker: NodeId, end: &End, nodes: &Nodes) -> Option<Self> {
+        let worker = nodes.node_ref(worker);
+        let change = match end {
+            End::Exited(code) if *code != 0 => Change::Exited { worker, code: *code },
+            End::Failed(failure) => Change::Failed { worker, state: end.state(), message: failure.message.clone() },
+            _ => return None,
+        };
+        Some(Self::new(request, change))
     }
-    let names: Vec<String> = workers.iter().map(|worker| nodes.node_name(*worker)).collect();
-    event.on_nodes(&names).with_node_ids(workers)
-}
 
-/// The event for a job that did not succeed.
-pub(super) fn failed(request: &Request, worker: NodeId, end: &End, nodes: &Nodes) -> Option<NewEvent> {
-    let (reason, exit_code) = match end {
-        End::Exited(code) if *code != 0 => (format!("exit code {code}"), Some(code)),
-        End::Failed(failure) => (failure.message.clone(), None),
-        _ => return None,
-    };
-    let name = nodes.node_name(worker);
-    let text = format!("the queued {} ended as {} on {name}: {reason}", subject(request), end.state());
-    let event = NewEvent::new(Category::Tasks, "queue.failed", text).with_node(worker, &name);
-    Some(event.with("entry", request.id).with("state", end.state()).with("exit_code", exit_code))
-}
+    /// The event for an entry whose waiting targets are about to expire.
+    pub(super) fn expired(entry: &Entry) -> Self {
+        let change = Change::Expired { waiting: entry.counts[TargetState::Waiting], total: entry.counts.total() };
+        Self::new(&entry.request, change)
+    }
 
-/// The event for an entry whose waiting targets are about to expire.
-pub(super) fn expired(entry: &Entry) -> NewEvent {
-    let waiting = entry.counts[TargetState::Waiting];
-    let total = entry.counts.total();
-    let text = format!("the queued {} expired on {waiting} of {total} workers", subject(&entry.request));
-    NewEvent::new(Category::Tasks, "queue.expired", text).with("entry", entry.request.id).with("not_done", waiting)
-}
+    pub(super) fn revoked(request: &Request) -> Self {
+        Self::new(request, Change::TokenRevoked(request.who.clone()))
+    }
 
-pub(super) fn revoked(request: &Request) -> NewEvent {
-    let text = format!("cancelled the queued {}: token {} was revoked", subject(request), request.who);
-    NewEvent::action("queue.cancelled", text).with("entry", request.id).with("token", &request.who)
-}
+    pub(super) fn finished(entry: &Entry) -> Self {
+        let [_, _, done, failed, not_done, unknown] = TargetState::ALL.map(|state| entry.counts[state]);
+        Self::new(&entry.request, Change::Finished { done, failed, not_done, unknown })
+    }
 
-pub(super) fn finished(entry: &Entry) -> NewEvent {
-    let [_, _, done, failed, not_done, unknown] = TargetState::ALL.map(|state| entry.counts[state]);
-    let text = format!(
-        "the queued {} finished: {done} done, {failed} failed, {not_done} not done, {unknown} unknown",
-        subject(&entry.request)
-    );
-    let event = NewEvent::new(Category::Tasks, "queue.finished", text).with("entry", entry.request.id);
-    event.with("done", done).with("failed", failed).with("not_done", not_done).with("unknown", unknown)
-}
-
-fn subject(request: &Request) -> String {
-    let noun = match request.action {
-        Action::Exec { .. } | Action::Configure { .. } | Action::Reboot { .. } | Action::Upgrade => "command",
-        Action::File { .. } => "file",
-    };
-    format!("{noun} `{}` ({})", shorten(request.action.name().to_owned(), MAX_NAME_BYTES), request.id)
+    pub(crate) fn describe(&self) -> NewEvent {
+        let Self { entry, name, is_file, change } = self;
+        let subject = format!("queued {} `{name}` ({entry})", if *is_file { "file" } else { "command" });
+        let failed = |worker: &NodeRef, state: TargetState, reason: &str| {
+            let text = format!("the {subject} ended as {state} on {}: {reason}", worker.name);
+            NewEvent::new(Category::Tasks, "queue.failed", text).about(worker).with("entry", entry).with("state", state)
+        };
+        match change {
+            Change::Added { workers, path, size, digest, keys } => NewEvent::action("queue.added", subject)
+                .with("entry", entry)
+                .with("path", path)
+                .with("size", size)
+                .with("sha256", digest)
+                .with("keys", keys)
+                .about_all(workers),
+            Change::Exited { worker, code } => {
+                failed(worker, End::Exited(*code).state(), &format!("exit code {code}")).with("exit_code", code)
+            }
+            Change::Failed { worker, state, message } => failed(worker, *state, message),
+            Change::Expired { waiting, total } => {
+                let text = format!("the {subject} expired on {waiting} of {total} workers");
+                NewEvent::new(Category::Tasks, "queue.expired", text).with("entry", entry).with("not_done", waiting)
+            }
+            Change::TokenRevoked(token) => {
+                let text = format!("cancelled the {subject}: token {token} was revoked");
+                NewEvent::action("queue.cancelled", text).with("entry", entry).with("token", token)
+            }
+            Change::Finished { done, failed, not_done, unknown } => {
+                let counts = format!("{done} done, {failed} failed, {not_done} not done, {unknown} unknown");
+                NewEvent::new(Category::Tasks, "queue.finished", format!("the {subject} finished: {counts}"))
+                    .with("entry", entry)
+                    .with("done", done)
+                    .with("failed", failed)
+                    .with("not_done", not_done)
+                    .with("unknown", unknown)
+            }
+        }
+    }
 }

@@ -145,6 +145,14 @@ fn each_worker_starts_its_targets_once_and_in_order() {
 }
 
 #[test]
+fn event_of_a_command_has_no_digest_of_its_input() {
+    let mut cluster = Cluster::new();
+    cluster.add(with_file(1, 8)).unwrap();
+    let added = cluster.state.events_after(0).find(|event| event.kind == "queue.added").unwrap();
+    assert_eq!(added.detail("sha256"), None);
+}
+
+#[test]
 fn former_owner_cannot_start_and_requeued_job_cannot_report() {
     let mut cluster = Cluster::new();
     cluster.add(request(1)).unwrap();

@@ -173,7 +173,9 @@ pub(super) fn canary_problem(flows: &Flows, instance: &Instance, rollout: &Rollo
         let describe = |problem: &str| format!("the canary task {} on '{}' {problem}", task.id, node.name);
         let verdict = flows.verdicts().of(task);
         let failure = match &verdict {
-            _ if task.phase().is_some_and(Phase::is_failure) => task.recorded_change_failure(),
+            _ if task.phase().is_some_and(Phase::is_failure) => {
+                task.recorded_change_failure().map(|failure| failure.to_string())
+            }
             _ if !task.runs_desired_spec() => None,
             Verdict::Failed(_) if !verdict.is_failing() && is_kept_since(task, rollout.first_revision) => None,
             Verdict::Failed(fault) => Some(fault.to_string()),

@@ -93,7 +93,7 @@ impl Attempt<'_> {
         let stage = match task.change().map(|change| (change.phase, change)) {
             None if task.runs_desired_spec() => self.verifying(timers),
             Some((Phase::PrepareFailed | Phase::RolledBack, _)) => {
-                Stage::Failed(task.recorded_change_failure().unwrap_or_default())
+                Stage::Failed(task.recorded_change_failure().map(|failure| failure.to_string()).unwrap_or_default())
             }
             Some((Phase::AfterRun, _)) => Stage::Passed,
             Some((Phase::Switching, _)) => self.until_deadline(Stage::Switching, timers),

@@ -1,7 +1,7 @@
 //! Reads pages of records, merged across partitions in append order. Every skipped offset is reported as a gap.
 
 use super::partition::Partition;
-use super::{Topic, Topics, invalid};
+use super::{RecordRef, Topic, Topics, invalid};
 use longshore_wire::topic::{Gap, Item, MAX_BATCH_RECORDS, Page, Read, Record, Start, check_group_name};
 use longshore_wire::{Code, Failure};
 use std::cmp::Reverse;
@@ -11,21 +11,18 @@ use std::collections::BinaryHeap;
 const PAGE_BYTES: usize = 64 * 1024;
 
 impl Topics {
-    /// Reads one page from this replica, without waiting for new records.
-    ///
-    /// # Errors
-    /// [`Code::NotFound`] for an unknown topic, [`Code::Invalid`] for an unknown partition or an offset in the future.
-    pub fn read(&self, read: &Read) -> Result<Page, Failure> {
+    /// Reads one page from this replica. `value` returns what the reader gets as a record's value.
+    pub(crate) fn read(&self, read: &Read, value: impl Fn(RecordRef<'_>) -> Vec<u8>) -> Result<Page, Failure> {
         if read.id.is_some() && read.id != self.get(&read.topic).map(|topic| topic.id) {
             return Err(Failure::new(Code::NotFound, format!("topic '{}' was deleted", read.topic)));
         }
-        self.find(&read.topic)?.page(read)
+        self.find(&read.topic)?.page(read, value)
     }
 }
 
 impl Topic {
     /// Reads one page of records and gaps, merged across partitions in append order.
-    fn page(&self, read: &Read) -> Result<Page, Failure> {
+    fn page(&self, read: &Read, value: impl Fn(RecordRef<'_>) -> Vec<u8>) -> Result<Page, Failure> {
         let mut next = self.start_position(read)?;
         let mut sources = Vec::new();
         for (number, offset) in &mut next {
@@ -57,7 +54,8 @@ impl Topic {
             }
             **offset = record.offset + 1;
             remaining -= 1;
-            bytes += record.size();
+            let value = value(record);
+            bytes += RecordRef { value: &value, ..record }.size();
             items.push(Item::Record(Record {
                 partition: *number,
                 offset: record.offset,
@@ -65,7 +63,7 @@ impl Topic {
                 written_ms: record.written_ms,
                 node: record.node.map(str::to_owned),
                 key: record.key.map(str::to_owned),
-                value: record.value.to_vec(),
+                value,
             }));
             heap.push(Reverse((records.peek().map(|record| record.seq), source)));
         }

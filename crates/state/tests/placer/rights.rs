@@ -104,7 +104,7 @@ fn records_of_tasks_name_their_worker() {
     fixture.run(Command::Append(append.clone()));
     write(&mut fixture, ("app", 1), in_txn(TxnOp::Append(append))).unwrap();
     fixture.reload();
-    let mut page = fixture.state.topics().read(&Read { topic: "sales".into(), limit: 9, ..Read::default() }).unwrap();
+    let mut page = fixture.state.read_topic(&Read { topic: "sales".into(), limit: 9, ..Read::default() }).unwrap();
     page.pack();
     page.unpack();
     let nodes = page.items.into_iter().map(|item| if let Item::Record(record) = item { record.node } else { None });

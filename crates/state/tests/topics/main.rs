@@ -88,7 +88,7 @@ impl Fixture {
         let mut read = Read { topic: "t".into(), from, limit: 37, ..Read::default() };
         let mut items = Vec::new();
         loop {
-            let page = self.state.topics().read(&read).unwrap();
+            let page = self.state.read_topic(&read).unwrap();
             items.extend(page.items);
             if page.caught_up {
                 return items;

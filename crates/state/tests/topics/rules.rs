@@ -182,9 +182,9 @@ fn read_stops_at_until_and_detects_recreated_topic() {
     let mut fixture = Fixture::new(2, Retention::All);
     fixture.append(5).unwrap();
     let read = Read { topic: "t".into(), until: Some(3), limit: 10, ..Read::default() };
-    let page = fixture.state.topics().read(&read).unwrap();
+    let page = fixture.state.read_topic(&read).unwrap();
     assert_eq!((page.items.len(), page.next, page.caught_up), (3, vec![(0, 2), (1, 1)], true));
     fixture.change(TopicCommand::Delete { topic: "t".into() }).unwrap();
     fixture.change(TopicCommand::Create { topic: "t".into(), partitions: None, keep: None }).unwrap();
-    assert_eq!(fixture.state.topics().read(&Read { id: Some(page.id), ..read }).unwrap_err().code, Code::NotFound);
+    assert_eq!(fixture.state.read_topic(&Read { id: Some(page.id), ..read }).unwrap_err().code, Code::NotFound);
 }

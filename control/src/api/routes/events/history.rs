@@ -10,10 +10,9 @@ use longshore_api::events::{GAP, HistoryEvent, HistoryQuery, parse_since};
 use longshore_api::{Consistency, Lines};
 use longshore_http::follow::{Feed, ReadResult, StreamBuilder, write_line};
 use longshore_http::{Input, Problem, Reply};
-use longshore_state::{CLUSTER_ACTOR, Event, RecordRef, Selector, State, check_kind, kind_matches};
+use longshore_state::{CLUSTER_ACTOR, Event, RecordRef, Selector, State, check_kind, event_json, kind_matches};
 use longshore_wire::time::format_time;
 use longshore_wire::{Code, Failure};
-use std::borrow::Cow;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 /// Approximate number of record bytes that one read scans.
@@ -162,7 +161,7 @@ impl Filter {
         if !kinds.is_empty() && !kinds.iter().any(|pattern| kind_matches(pattern, kind)) {
             return;
         }
-        let mut value = Cow::Borrowed(record.value);
+        let mut value = event_json(record);
         if !is_admin && Event::may_quote_command(kind) {
             Event::redact_record(kind, value.to_mut());
         }
