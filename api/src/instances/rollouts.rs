@@ -56,6 +56,21 @@ requests! {
     }
 }
 
+impl StartRollout {
+    /// The options of this request that an instance could also store.
+    pub fn options(&self) -> RolloutOptions {
+        let Self { batch, max_failures, deadline_ms, min_ready_ms, auto_rollback, canary, freeze, .. } = self.clone();
+        RolloutOptions { batch, max_failures, deadline_ms, min_ready_ms, auto_rollback, canary, freeze }
+    }
+}
+
+impl From<RolloutOptions> for StartRollout {
+    fn from(options: RolloutOptions) -> Self {
+        let RolloutOptions { batch, max_failures, deadline_ms, min_ready_ms, auto_rollback, canary, freeze } = options;
+        Self { batch, max_failures, deadline_ms, min_ready_ms, auto_rollback, canary, freeze, ..Self::default() }
+    }
+}
+
 responses! {
     /// The rollout options that are stored with an instance. They apply wherever a request leaves an option unset.
     #[derive(PartialEq)]

@@ -8,6 +8,7 @@ use longshore_api::requests::Batch;
 use longshore_api::{Client, Consent};
 use longshore_input::format_millis;
 use longshore_wire::deployment;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 /// The time zone of a window that names none.
@@ -21,18 +22,17 @@ pub(crate) fn consenting(client: &Client, flags: ConsentFlags) -> Client {
 
 /// Converts the options of one rollout to an API request without a target version.
 pub(crate) fn to_request(waves: &RolloutOptions) -> StartRollout {
-    let given = to_stored(&waves.storable).unwrap_or_default();
-    StartRollout {
-        batch: given.batch,
-        max_failures: given.max_failures,
-        deadline_ms: given.deadline_ms,
-        min_ready_ms: given.min_ready_ms,
-        auto_rollback: if waves.no_auto_rollback { Some(false) } else { given.auto_rollback },
-        canary: if waves.no_canary { Some(String::new()) } else { given.canary },
-        freeze: if waves.no_freeze { Some(String::new()) } else { given.freeze },
-        now: waves.now,
-        ..StartRollout::default()
+    let mut request = StartRollout { now: waves.now, ..to_stored(&waves.storable).unwrap_or_default().into() };
+    if waves.no_auto_rollback {
+        request.auto_rollback = Some(false);
     }
+    if waves.no_canary {
+        request.canary = Some(String::new());
+    }
+    if waves.no_freeze {
+        request.freeze = Some(String::new());
+    }
+    request
 }
 
 /// Converts options to the form in which an instance stores them. Returns `None` if no option is set.
@@ -109,18 +109,35 @@ pub(crate) fn describe_window(window: &Window) -> String {
     output::sanitize(&format!("{} ({zone}) for {}", window.cron, format_millis(window.length_ms)))
 }
 
+/// Lists stored options by their keys in an apply file. An option that is not set is null.
+pub(crate) fn list_stored(options: Option<&instances::RolloutOptions>) -> Vec<(&'static str, Value)> {
+    let instances::RolloutOptions { batch, max_failures, deadline_ms, min_ready_ms, auto_rollback, canary, freeze } =
+        options.cloned().unwrap_or_default();
+    vec![
+        ("batch", json!(batch.map(|batch| batch.to_string()))),
+        ("max_failures", json!(max_failures)),
+        ("deadline", json!(deadline_ms.map(format_millis))),
+        ("min_ready", json!(min_ready_ms.map(format_millis))),
+        ("auto_rollback", json!(auto_rollback)),
+        ("canary", json!(canary)),
+        ("freeze", json!(freeze)),
+    ]
+}
+
 /// Describes stored options as the flags that set them.
 pub(crate) fn describe_stored(options: &instances::RolloutOptions) -> String {
-    let flags = [
-        options.batch.as_ref().map(|batch| format!("--batch {batch}")),
-        options.max_failures.map(|count| format!("--max-failures {count}")),
-        options.deadline_ms.map(|millis| format!("--deadline {}", format_millis(millis).replace(' ', ""))),
-        options.min_ready_ms.map(|millis| format!("--min-ready {}", format_millis(millis).replace(' ', ""))),
-        options.auto_rollback.map(|is_on| if is_on { "--auto-rollback" } else { "--no-auto-rollback" }.to_owned()),
-        options.canary.as_ref().map(|canary| format!("--canary '{canary}'")),
-        options.freeze.as_ref().map(|selector| format!("--freeze '{selector}'")),
-    ];
-    output::sanitize(&flags.into_iter().flatten().collect::<Vec<_>>().join(" "))
+    let flags = list_stored(Some(options)).into_iter().filter_map(|(key, value)| {
+        let name = key.replace('_', "-");
+        Some(match value {
+            Value::Null => return None,
+            Value::Bool(true) => format!("--{name}"),
+            Value::Bool(false) => format!("--no-{name}"),
+            Value::String(selector) if matches!(key, "canary" | "freeze") => format!("--{name} '{selector}'"),
+            Value::String(text) => format!("--{name} {}", text.replace(' ', "")),
+            number => format!("--{name} {number}"),
+        })
+    });
+    output::sanitize(&Vec::from_iter(flags).join(" "))
 }
 
 fn to_millis(duration: Duration) -> u64 {

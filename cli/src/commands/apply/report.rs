@@ -5,7 +5,6 @@ use crate::common::plan;
 use crate::output;
 use longshore_api::Danger;
 use longshore_api::instances::{InstancePlan, RolloutOptions, UnsettledReason, Window};
-use longshore_input::format_millis;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -131,20 +130,8 @@ pub(super) fn compare_args(from: &BTreeMap<String, Value>, to: &BTreeMap<String,
 
 /// Returns the stored rollout options that differ.
 pub(super) fn compare_options(from: Option<&RolloutOptions>, to: Option<&RolloutOptions>) -> Vec<FieldChange> {
-    let values = |stored: Option<&RolloutOptions>| {
-        let stored = stored.cloned().unwrap_or_default();
-        [
-            ("rollout.batch", json!(stored.batch.map(|batch| batch.to_string()))),
-            ("rollout.max_failures", json!(stored.max_failures)),
-            ("rollout.deadline", json!(stored.deadline_ms.map(format_millis))),
-            ("rollout.min_ready", json!(stored.min_ready_ms.map(format_millis))),
-            ("rollout.auto_rollback", json!(stored.auto_rollback)),
-            ("rollout.canary", json!(stored.canary)),
-            ("rollout.freeze", json!(stored.freeze)),
-        ]
-    };
-    let pairs = values(from).into_iter().zip(values(to));
-    changed_fields(pairs.map(|((name, from), (_, to))| field_change(name, from, to)))
+    let pairs = options::list_stored(from).into_iter().zip(options::list_stored(to));
+    changed_fields(pairs.map(|((key, from), (_, to))| field_change(&format!("rollout.{key}"), from, to)))
 }
 
 /// Returns the change of an instance's maintenance window, or nothing if both windows are equal.

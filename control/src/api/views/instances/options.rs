@@ -14,14 +14,7 @@ const DEFAULT_TIME_ZONE: &str = "UTC";
 
 /// Parses the options that a request gives, except for those of [`parse_overrides`].
 pub(crate) fn parse_given(request: &StartRollout) -> Result<RolloutDefaults, Problem> {
-    Ok(RolloutDefaults {
-        batch: request.batch.as_ref().map(parse_batch).transpose()?,
-        max_failures: request.max_failures,
-        deadline_ms: request.deadline_ms.map(check_deadline).transpose()?,
-        min_ready_ms: request.min_ready_ms,
-        auto_rollback: request.auto_rollback,
-        ..RolloutDefaults::default()
-    })
+    parse_stored(api::RolloutOptions { canary: None, freeze: None, ..request.options() })
 }
 
 /// Parses what a rollout waits for: `canary` selects the tasks that change first, before an operator promotes the
