@@ -253,7 +253,9 @@ fn queued_upgrade_halts_at_a_failed_trial_and_reaches_a_worker_that_was_off() {
     assert!(refused.contains("which is newer than 0.9.0") && refused.contains("2 not done"), "{refused}");
 
     workers[0].kill();
-    let entry = queue(&fake_release(dir, "next", CURRENT, EXEC_REAL_BINARY));
+    // The first trial of this binary ends early, as in a power cut.
+    let start = format!("mkdir '{}' && exit 1; {EXEC_REAL_BINARY}", dir.join("has-failed").display());
+    let entry = queue(&fake_release(dir, "next", CURRENT, &start));
     wait_upgraded(&workers[1]);
     workers[0].start(&[]);
     cli.text(&["queue", "show", &entry, "--wait"]);

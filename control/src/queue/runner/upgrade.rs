@@ -2,7 +2,7 @@
 
 use super::{ACK_TIMEOUT, JobRunner, Verdict, decode_part, is_worth_retrying, messages};
 use crate::workers::AttachedSession;
-use longshore_state::queue::{End, QueueCommand};
+use longshore_state::queue::{End, QueueCommand, TargetState};
 use longshore_transport::{Head, Session};
 use longshore_wire::job::ResponsePart;
 use longshore_wire::level::release_numbers;
@@ -21,9 +21,7 @@ impl JobRunner {
             if let Err(failure) = self.check_release(&release) {
                 return Verdict::Finish(End::Failed(failure));
             }
-            let is_closed =
-                self.context.group.state().queue().current(self.job).is_some_and(|(entry, _)| entry.closed.is_some());
-            if is_closed {
+            if self.is_closed() {
                 return Verdict::Requeue;
             }
             self.commit(QueueCommand::Release { job: self.job }).await;
@@ -31,7 +29,25 @@ impl JobRunner {
                 return Verdict::Leave;
             }
         }
-        self.maintain().await
+        let verdict = self.maintain().await;
+        let has_rolled_back = matches!(&verdict, Verdict::Finish(end) if end.state() == TargetState::Failed);
+        // A power cut or a failing line also ends a trial, and one such worker would halt the entry for all others. The
+        // target stays started meanwhile, so that a bad binary still reaches only one wave.
+        if has_rolled_back && self.download_again().await { self.maintain().await } else { verdict }
+    }
+
+    /// Returns whether the worker is ready for another trial. Its rollback has deleted the binary.
+    async fn download_again(&mut self) -> bool {
+        let Some(attached) = self.context.proxies.attached(self.job.worker).filter(|_| !self.is_closed()) else {
+            return false;
+        };
+        (self.boot, self.next_part) = (attached.boot, 0);
+        matches!(self.follow(Some(attached.session)).await, Verdict::Finish(End::Succeeded(_))) && !self.is_closed()
+    }
+
+    /// Whether the entry has been cancelled, has halted or has expired.
+    fn is_closed(&self) -> bool {
+        self.context.group.state().queue().current(self.job).is_some_and(|(entry, _)| entry.closed.is_some())
     }
 
     /// An entry may wait for a year, during which its worker can get a later release in another way.
