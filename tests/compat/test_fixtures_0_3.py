@@ -13,6 +13,8 @@ from test_fixtures_0_2 import assert_webhook_delivers
 UNREPORTED_FIELDS = VOLATILE_FIELDS["flow list"] | {"health", "health_reason", "next_run"}
 # A restore advances the instances' revisions, and waits for the workers' reports.
 RESTORED_FIELDS = {"tasks", "reason", "pending", "revision", "ready", "away"}
+# A restore takes a leased task from a worker before 0.9.0, which its instance then lists as skipped.
+RESTORED_FIELDS |= {"skipped"}
 
 
 def assert_task_inputs(cluster, instance, old, node="w1", **differences):

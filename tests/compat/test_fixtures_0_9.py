@@ -20,7 +20,7 @@ class Fixtures(test_fixtures_0_8.Fixtures):
     fixtures = RELEASES[0, 9, 0]
     # The count rises once the absent workers are taken for lost.
     unreported_fields = test_fixtures_0_8.Fixtures.unreported_fields | {"not_ready"}
-    restored_fields = test_fixtures_0_8.Fixtures.restored_fields | {"not_ready"}
+    restored_fields = (test_fixtures_0_8.Fixtures.restored_fields - {"skipped"}) | {"not_ready"}
 
     def reads_after_restore(self, reads: Json) -> Json:
         """From this feature level on, a restore fails a rollout that was running."""
