@@ -337,7 +337,7 @@ responses! {
         pub size: u64,
         /// When the version was deployed, in Unix milliseconds.
         pub installed: u64,
-        /// The default arguments of each flow. Release 0.1.0 omits them.
+        /// The default arguments of each flow.
         #[serde(default)]
         pub args: BTreeMap<String, BTreeMap<String, Value>>,
         /// For each flow that declares `watch`, a digest of its watched files and settings. Changing between two versions
@@ -378,7 +378,7 @@ responses! {
         pub app: String,
         /// Always true.
         pub removed: bool,
-        /// What happens to the app's data. Release 0.1.0 omits this.
+        /// What happens to the app's data.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub data: Option<RemovedData>,
         /// After a purge, the number of workers that have not confirmed it yet.

@@ -215,9 +215,9 @@ responses! {
         /// The names of the first ten workers to whose data tasks are pinned.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pub pinned_to: Vec<String>,
-        /// The duration of the tasks' leases in milliseconds, if they have leases. Releases before 0.3.0 omit this.
+        /// The duration of the tasks' leases in milliseconds, if they have leases.
         pub lease_ms: Option<u64>,
-        /// The retention policy for unused data. Release 0.1.0 omits this.
+        /// The retention policy for unused data.
         pub data: Option<DataPolicy>,
         /// The version before the last rollout.
         pub previous_version: Option<u32>,

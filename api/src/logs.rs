@@ -96,8 +96,8 @@ responses! {
         /// Whether the line is incomplete: no newline has been written yet.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub partial: bool,
-        /// The kind of notice: `unreachable`, `reachable`, `missed`, `unsupported` if the worker is too old to filter
-        /// its log, or `closed` if the token may no longer read the log. A notice has none of the fields of a line.
+        /// The kind of notice: `unreachable`, `reachable`, `missed`, `unsupported` if the worker must be upgraded
+        /// first, or `closed` if the token may no longer read the log. A notice has none of the fields of a line.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub notice: Option<String>,
         /// Why the worker is unreachable or omitted, or the stream is closed.

@@ -237,10 +237,9 @@ responses! {
         /// The worker's status.
         #[serde(flatten)]
         pub worker: LocalWorker,
-        /// Whether the cluster has recorded that all of the worker's tasks have exited; `null` if a node's release is
-        /// too old to report this.
+        /// Whether the cluster has recorded that all of the worker's tasks have exited.
         pub committed: Option<bool>,
-        /// The instances that are short of a worker because of the drain. Release 0.1.0 omits this.
+        /// The instances that are short of a worker because of the drain.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub stranded: Option<Vec<Stranded>>,
         /// The tasks that had failed under the restart policy `never`, which the drain has stopped so that they do not

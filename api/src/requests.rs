@@ -82,7 +82,7 @@ responses! {
         pub node_name: Option<String>,
         /// The handler that the request was sent to: `APP` or `APP/NAME`.
         pub class: String,
-        /// The request id. Release 0.1.0 omits this.
+        /// The request id.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub id: Option<String>,
         /// Whether the request took effect.

@@ -176,7 +176,7 @@ responses! {
         pub offsets: Vec<PartitionOffsets>,
         /// The consumer groups, sorted by name.
         pub groups: Vec<ConsumerGroup>,
-        /// Distinguishes the topic from deleted ones with the same name. Releases up to 0.4.2 omit it.
+        /// Distinguishes the topic from deleted ones with the same name.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub topic_id: Option<u64>,
     }
@@ -203,7 +203,7 @@ responses! {
         pub lag: u64,
         /// The group's offset in each partition, sorted by partition number.
         pub offsets: Vec<GroupOffset>,
-        /// The id of the topic that the offsets belong to. Releases up to 0.4.2 omit it.
+        /// The id of the topic that the offsets belong to.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub topic_id: Option<u64>,
     }

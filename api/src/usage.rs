@@ -101,7 +101,7 @@ enums! {
         Offline,
         /// The worker did not respond in time.
         Timeout,
-        /// The worker runs a release before 0.5.0.
+        /// The worker runs a release before 0.9.0.
         Unsupported,
         /// The request failed for another reason.
         Failed,

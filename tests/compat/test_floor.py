@@ -88,10 +88,17 @@ class Floor(unittest.TestCase):
             cluster.nodes["w1"].wait_up()
             cluster.nodes["w2"].restart(NEW)
             wait_for("the problem", lambda: "w1 keeps its tasks, but gets no changes" in cluster.run("status").stdout)
-            self.assertIn("can only be upgraded", cluster.run("exec w1 -- true").stderr)
+            task = before["LONGSHORE_TASK"]
+            for line in ("exec w1 -- true", f"task logs {task}", f"task restart {task}"):
+                refused = cluster.run(line)
+                self.assertNotEqual(refused.returncode, 0, line)
+                self.assertIn("can only be upgraded", refused.stderr)
+            self.assertIn("omitting w1", cluster.run("task logs ledger").stderr)
 
             cluster.deploy("second")
-            cluster.text("flow upgrade ledger --min-ready 1s")
+            progress = cluster.run("flow upgrade ledger --min-ready 1s")
+            self.assertEqual(progress.returncode, 0)
+            self.assertIn("1 will follow when their workers are upgraded", progress.stdout + progress.stderr)
             self.assertEqual(cluster.report("ledger", "w2")["LONGSHORE_VERSION"], "3")
 
             # This binary passes the check before the restart, and then fails its trial.

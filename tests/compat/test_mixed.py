@@ -272,6 +272,7 @@ class Upgrades(unittest.TestCase):
             wait_for("w1 to be offline", lambda: cluster.api("GET /v1/nodes/w1")["state"] == "not_connected")
             command = cluster.text("exec --queue w1 -- echo fixed").strip()
             upgrade = cluster.text(f"node upgrade '{NEW}' --queue").strip()
+            self.assertIn("Its upgrade is queued", cluster.run("status").stdout)
             cluster.nodes["c1"].restart()
 
             worker.start()

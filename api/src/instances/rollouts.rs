@@ -145,6 +145,9 @@ responses! {
         pub not_ready: usize,
         /// The number of tasks that will be updated when their workers reconnect.
         pub away: usize,
+        /// How many of the tasks counted in `away` wait for the upgrade of a worker that runs a release before 0.9.0.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub awaiting_upgrade: usize,
         /// The number of tasks that keep another version or other arguments, because they are frozen.
         #[serde(default)]
         pub frozen: usize,

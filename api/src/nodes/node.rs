@@ -73,7 +73,7 @@ responses! {
         pub version: String,
         /// The build identifier of the node's binary.
         pub build: Option<String>,
-        /// The highest feature level that the node supports. Release 0.1.0 omits this.
+        /// The highest feature level that the node supports.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub feature_level: Option<u32>,
         /// When the node's state last changed, in Unix milliseconds.

@@ -89,9 +89,6 @@ fn describe_data_retention(removed: &AppRemoved) -> String {
         (None, Some(days)) => {
             format!("its data is set aside for {days} days, unless it is `scratch`: {undo}, and --purge deletes it now")
         }
-        _ if removed.data.is_none() => {
-            "workers of release 0.1.0 delete its data within a minute, and newer ones set it aside".to_owned()
-        }
         _ => format!("its data is set aside until `longshore data remove` deletes it, unless it is `scratch`; {undo}"),
     }
 }

@@ -47,14 +47,12 @@ pub(crate) fn check_type(name: &str, value: &Value, default: &Value) -> Result<O
     let mismatch = format!("the argument {name} is passed as the text {value}, but its default is");
     match (value, default) {
         (Value::String(_), Value::Bool(_)) => Err(format!("{mismatch} a boolean; write true or false, without quotes")),
-        (Value::String(_), Value::Number(_)) => {
-            Ok(Some(format!("{mismatch} a number; workers before 0.5.0 compare and multiply it as text")))
-        }
+        (Value::String(_), Value::Number(_)) => Ok(Some(format!("{mismatch} a number"))),
         _ => Ok(None),
     }
 }
 
-/// Returns the flow's default arguments. Falls back to the newest version's, the only ones that release 0.1.0 reports.
+/// Returns the flow's default arguments. Without a version, they are those of the newest.
 fn default_args<'a>(app: &'a AppDetails, flow: &str, version: Option<u32>) -> Option<&'a BTreeMap<String, Value>> {
     let chosen = app.versions.iter().find(|entry| Some(entry.version) == version);
     chosen.and_then(|version| version.args.get(flow)).or_else(|| Some(&app.flows.get(flow)?.args))

@@ -172,6 +172,10 @@ fn describe_counts(instance: &Instance, rollout: &Rollout) -> String {
     if let Some(silent) = describe_silent_workers(instance, rollout) {
         text += &format!(", {silent}");
     }
+    if rollout.awaiting_upgrade != 0 && state != RolloutState::Failed {
+        text += &format!(", {} will follow when their workers are upgraded", rollout.awaiting_upgrade);
+    }
+    let away = away.saturating_sub(rollout.awaiting_upgrade);
     if away != 0 && (state == RolloutState::Held || instance.halted.is_some()) {
         text += &format!(", {away} not connected");
     } else if away != 0 && state != RolloutState::Failed {

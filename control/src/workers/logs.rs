@@ -98,7 +98,7 @@ pub(crate) enum LogContent {
     Line(Bytes),
     /// A request to the worker failed.
     Unreachable(Failure),
-    /// The worker cannot apply the filter, so its log is omitted.
+    /// The worker can only be upgraded, so its log is omitted.
     Unsupported(Failure),
     /// The worker is reachable again.
     Reachable,
@@ -339,12 +339,7 @@ impl LogReader {
     fn handle_reply(&mut self, (worker, page): PageReply, status_items: &mut Vec<LogItem>) -> usize {
         let Some(source) = self.sources.get_mut(&worker) else { return 0 };
         let before = source.memory_bytes();
-        match page {
-            Ok(page) if self.selection.filter.is_some() && !page.filtered => {
-                status_items.push(source.reject_unfiltered())
-            }
-            page => source.handle_reply(page, status_items),
-        }
+        source.handle_reply(page, status_items);
         source.memory_bytes() - before
     }
 }

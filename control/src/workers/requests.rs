@@ -91,7 +91,7 @@ impl WorkerRequests {
     }
 
     /// Refuses a worker that can only be upgraded.
-    pub(super) fn check_floor(&self, worker: NodeId) -> Result<(), Failure> {
+    pub(crate) fn check_floor(&self, worker: NodeId) -> Result<(), Failure> {
         self.0.check_floor(worker)
     }
 

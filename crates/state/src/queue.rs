@@ -142,11 +142,16 @@ impl Queue {
         self.entries().find(|entry| entry.request.id == id)
     }
 
+    /// The oldest upgrade that has not ended on a worker.
+    pub fn upgrade_of(&self, worker: NodeId) -> Option<&Entry> {
+        self.upgrades.range((worker, 0)..=(worker, u64::MAX)).next().map(|(_, seq)| &*self.entries[seq])
+    }
+
     /// The entry that a worker is running, or else those that it may start next, oldest first. The earlier entries of a
     /// worker below the floor wait for its upgrade, so that overtakes them.
     pub fn due(&self, nodes: &Nodes, worker: NodeId) -> Vec<&Entry> {
         let is_started = |entry: &Entry| entry.target(worker).is_some_and(|it| it.state() == TargetState::Started);
-        let upgrade = self.upgrades.range((worker, 0)..=(worker, u64::MAX)).next().map(|(_, seq)| &*self.entries[seq]);
+        let upgrade = self.upgrade_of(worker);
         if let Some(upgrade) = upgrade.filter(|entry| is_started(entry)) {
             return vec![upgrade];
         }

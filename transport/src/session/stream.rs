@@ -12,7 +12,6 @@
 
 use super::Head;
 use super::call::check_size;
-use super::negotiation::Negotiation;
 use super::shared::Shared;
 use super::stream_state::credit_cost;
 use super::violation::Violation;
@@ -98,12 +97,6 @@ impl Stream {
             requested_bytes: None,
             is_owner: true,
         }
-    }
-
-    /// Whether the peer negotiates no stream limits, as releases before 0.5.0 do. All its streams then count against
-    /// [`SessionOptions::max_streams`](super::SessionOptions::max_streams).
-    pub fn has_legacy_peer(&self) -> bool {
-        self.shared.with_state(|state| state.negotiation == Negotiation::Legacy)
     }
 
     /// Whether a whole data frame can be sent without waiting for credit.

@@ -119,7 +119,6 @@ async fn a_peer_that_does_not_negotiate_has_windows_of_one_mib_and_128_streams()
     };
     let send = early.send(Bytes::from(vec![1; INITIAL_WINDOW_BYTES as usize]));
     with_timeout(async { tokio::join!(send, receive) }).await.0.unwrap();
-    assert!(early.has_legacy_peer());
     let mut streams = vec![early];
     while let Ok(stream) = session.open(class::FORWARD, "").await {
         streams.push(stream);

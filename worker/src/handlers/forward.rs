@@ -11,10 +11,6 @@ use longshore_wire::{Code, Failure};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Limit for concurrent forwarded connections if the owner is older than 0.5.0. Its session has 128 streams, and
-/// archives and files need some of them.
-const MAX_LEGACY_CONNECTIONS: usize = 100;
-
 /// Handles `longshore forward` streams.
 pub(super) struct PortForwarder {
     /// Used in error messages.
@@ -50,7 +46,7 @@ impl PortForwarder {
             let _ = stream.shutdown().await;
             return;
         }
-        let _admission = match self.admit(&stream) {
+        let _admission = match self.admit() {
             Ok(admission) => admission,
             Err(failure) => return stream.reset(failure),
         };
@@ -69,7 +65,7 @@ impl PortForwarder {
     }
 
     /// Reserves what one more connection needs, or explains which limit is reached.
-    fn admit(&self, stream: &Stream) -> Result<(SemaphorePermit<'_>, ConnectionDescriptor), Failure> {
+    fn admit(&self) -> Result<(SemaphorePermit<'_>, ConnectionDescriptor), Failure> {
         let busy = |count: usize, remedy: &str| {
             let message = format!(
                 "worker '{}' already has {count} forwarded connections, which is the limit; close unused connections, or {remedy}",
@@ -78,9 +74,6 @@ impl PortForwarder {
             Failure::new(Code::Busy, message)
         };
         let open = self.max_connections - self.permits.available_permits();
-        if open >= MAX_LEGACY_CONNECTIONS && stream.has_legacy_peer() {
-            return Err(busy(open, "upgrade the control nodes"));
-        }
         let Ok(permit) = self.permits.try_acquire() else {
             return Err(busy(self.max_connections, "raise its worker.max_connections"));
         };

@@ -59,20 +59,19 @@ async fn drain(State(worker): State<LocalWorker>, input: Input<0, DrainQuery>) -
     Ok(DrainProgress { failed_jobs: decode(&reply).unwrap_or_default(), ..drain_progress(worker).await? })
 }
 
-/// Returns the worker's status, and whether the cluster has committed its drain (`null` if the owner's release cannot
-/// report that).
+/// Returns the worker's status, and whether the cluster has committed its drain.
 async fn drain_progress(worker: LocalWorker) -> Result<DrainProgress, Problem> {
     let description = worker.describe();
-    let mut status = Some(DrainStatus::default());
-    if description.state == NodeState::Stopped {
-        match timeout(CONFIRM_TIMEOUT, worker.uplink.request_once(class::DRAIN_STATUS, Vec::new())).await {
-            Ok(Ok(reply)) => status = decode(&reply).ok(),
-            Ok(Err(failure)) if failure.code == Code::Unsupported => status = None,
-            Ok(Err(_)) | Err(_) => (),
-        }
+    let mut status = DrainStatus::default();
+    // Without a reply the drain counts as uncommitted, and the caller asks again.
+    if description.state == NodeState::Stopped
+        && let Ok(Ok(reply)) =
+            timeout(CONFIRM_TIMEOUT, worker.uplink.request_once(class::DRAIN_STATUS, Vec::new())).await
+    {
+        status = decode(&reply).unwrap_or_default();
     }
-    let committed = status.as_ref().map(|status| status.committed);
-    let stranded = Some(status.unwrap_or_default().stranded.into_iter().map(convert::stranded).collect());
+    let committed = Some(status.committed);
+    let stranded = Some(status.stranded.into_iter().map(convert::stranded).collect());
     Ok(DrainProgress {
         worker: description,
         committed,

@@ -201,16 +201,7 @@ pub(crate) async fn drain_local(globals: &Globals, args: &DrainLocal) -> anyhow:
             return Err(CliError::new(Exit::TimedOut, message).into());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        match progress.stranded {
-            Some(_) => progress = client.call(nodes::DRAIN_PROGRESS, []).await?,
-            // A worker of release 0.1.0 reports only its own state.
-            None => progress.worker = client.call(nodes::WORKER, []).await?,
-        }
-    }
-    if progress.committed.is_none() {
-        output::message(
-            "note: the worker or its control node is too old to confirm that the cluster has recorded the drain",
-        );
+        progress = client.call(nodes::DRAIN_PROGRESS, []).await?;
     }
     warn_of_stranded(progress.stranded.iter().flatten());
     if globals.format() == Format::Json {

@@ -34,6 +34,7 @@ use longshore_api::nodes::{self, Node, NodeQuery};
 use longshore_api::requests::{NodeError, NodeResult};
 use longshore_api::upgrades::{self, NodeUpgrade, UpgradeLine, UpgradePhase};
 use longshore_api::{Code, Outcome};
+use longshore_wire::level::SAFE_DEFAULTS;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::time::Duration;
@@ -79,7 +80,14 @@ struct Rollout<'a> {
 /// Runs `longshore node upgrade`: sends the new binary to the selected nodes, and restarts them with it.
 pub(crate) async fn upgrade(remote: &Remote, args: &Upgrade) -> anyhow::Result<()> {
     let (files, names) = args.files_and_nodes().map_err(CliError::usage)?;
-    floor::checked_level(&remote.api).await?;
+    let level = floor::checked_level(&remote.api).await?;
+    if args.queue && level < SAFE_DEFAULTS {
+        let message = format!(
+            "--queue needs feature level {SAFE_DEFAULTS}, and the cluster has {level}; first upgrade the control nodes, \
+             and unpin the level with `longshore cluster level --release`"
+        );
+        return Err(CliError::new(Exit::Failed, message).into());
+    }
     let mut targets = resolve_targets(remote, &names, args.selector.as_deref()).await?;
     let binaries = Binary::open_all(&files)?;
     if args.queue {

@@ -11,6 +11,7 @@ use futures_util::FutureExt as _;
 use join::LineAssembler;
 use longshore_api::logs::{self, LogEntry, LogFollow, LogFormat, LogQuery};
 use longshore_api::{Code, Error, ErrorKind, Lines, Response};
+use longshore_wire::level::FLOOR_RELEASE;
 use std::collections::HashMap;
 use std::io::{IsTerminal as _, stdout};
 use std::time::Duration;
@@ -104,8 +105,8 @@ pub async fn print(mut response: Response<Lines<LogEntry>>, layout: Layout) -> a
     let result = printer.follow(&mut response, &mut joiner).await;
     printer.print(joiner.take_all())?;
     result?;
-    if printer.has_omitted_workers {
-        let message = "the output is incomplete; upgrade those workers, or omit --since, --until and --grep";
+    if printer.lines == 0 && printer.has_omitted_workers {
+        let message = "found no lines, but some workers must be upgraded first; see `longshore status`";
         return Err(CliError::new(Exit::Failed, message).into());
     }
     if printer.lines == 0 && printer.unreachable > 0 {
@@ -131,7 +132,7 @@ struct Printer {
     lines: u64,
     /// The number of notifications so far that a worker was unreachable.
     unreachable: usize,
-    /// Whether a worker was too old to filter its log.
+    /// Whether a worker was too old to be asked for its log.
     has_omitted_workers: bool,
 }
 
@@ -217,7 +218,8 @@ impl Printer {
         }
         if !too_old.is_empty() {
             self.has_omitted_workers = true;
-            output::message(&format!("omitting {}: filtering logs needs release 0.5.0", abbreviate_names(&too_old)));
+            let names = abbreviate_names(&too_old);
+            output::message(&format!("omitting {names}: a worker before {FLOOR_RELEASE} can only be upgraded"));
         }
         if !unreachable.is_empty() {
             self.unreachable += unreachable.len();

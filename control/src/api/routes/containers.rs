@@ -98,10 +98,7 @@ async fn list_projects(api: Api, input: Input<1, ProjectQuery>) -> Result<Vec<Wo
     let workers = workers.iter().map(|node| node.id).collect();
     let replies = api.usage.projects(workers, &ProjectsRequest { app, instance }).await;
     let describe = |(node, reply): (longshore_wire::NodeId, Result<ProjectsReply, Failure>)| {
-        let error = reply.as_ref().err().map(|failure| match failure.code {
-            Code::NotFound | Code::Unsupported => "the worker needs release 0.7.0 or later".to_owned(),
-            _ => explain(failure).1,
-        });
+        let error = reply.as_ref().err().map(|failure| explain(failure).1);
         let ProjectsReply { projects, has_data } = reply.unwrap_or_default();
         WorkerProjects { node: node.to_string(), projects: Vec::from_iter(projects), has_data, error }
     };

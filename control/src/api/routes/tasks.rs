@@ -203,6 +203,9 @@ async fn interrupt(
     let command = command(task.clone());
     let mut interruptions = Vec::new();
     if let Some(task) = before.flows().task(&task) {
+        if matches!(command, Command::RestartTask(_)) {
+            api.worker_requests.check_floor(task.node)?;
+        }
         let mut effects = scan(|| Interruptions::of_stop(&before, &[task]));
         if let (Command::RestartTask(id), Some(reason)) = (&command, before.flows().restart_obstacle(task)) {
             let text = format!("the task '{id}' would not start again, because {reason}");

@@ -12,8 +12,7 @@ pub(crate) fn explain(failure: &Failure) -> (UnansweredCause, String) {
     let (cause, detail) = match failure.code {
         Code::NotConnected => (UnansweredCause::Offline, "the worker is not connected"),
         Code::Timeout => (UnansweredCause::Timeout, "the worker did not respond in time"),
-        // A worker rejects an unknown request class with `NotFound`.
-        Code::NotFound | Code::Unsupported => (UnansweredCause::Unsupported, "the worker needs release 0.5.0 or later"),
+        Code::Unsupported => (UnansweredCause::Unsupported, "the worker must be upgraded first"),
         _ => (UnansweredCause::Failed, failure.message.as_str()),
     };
     (cause, format!("{detail:.200}"))

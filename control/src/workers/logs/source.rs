@@ -28,7 +28,7 @@ enum Progress {
     Failed(Instant),
     /// A request after a failure is in flight.
     Retrying,
-    /// The worker ignored the filter, and is not queried again.
+    /// The worker can only be upgraded, and is not queried again.
     Unsupported,
 }
 
@@ -149,16 +149,6 @@ impl LogSource {
         }
     }
 
-    /// Stops reading from a worker that ignored the filter, and returns the notice for the caller.
-    pub(super) fn reject_unfiltered(&mut self) -> LogItem {
-        self.progress = Progress::Unsupported;
-        let message = format!(
-            "worker '{}' cannot filter logs, which needs release 0.5.0; upgrade it, or read the log without a filter",
-            self.origin.worker_name
-        );
-        self.item(LogContent::Unsupported(Failure::new(Code::Unsupported, message)))
-    }
-
     /// Buffers a page or records the failure, and appends any change of reachability or loss to `status_items`.
     pub(super) fn handle_reply(&mut self, page: Result<LogPage, Failure>, status_items: &mut Vec<LogItem>) {
         let was_unreachable = self.progress == Progress::Retrying;
@@ -174,9 +164,13 @@ impl LogSource {
                 self.add_page(page);
             }
             // There is no log yet, so all later output is new, and `tail` no longer applies.
-            Err(failure) if matches!(failure.code, Code::NotFound | Code::Unsupported) => {
+            Err(failure) if failure.code == Code::NotFound => {
                 self.progress = Progress::AtEnd;
                 self.tail = None;
+            }
+            Err(failure) if failure.code == Code::Unsupported => {
+                self.progress = Progress::Unsupported;
+                status_items.push(self.item(LogContent::Unsupported(failure)));
             }
             Err(failure) => {
                 if !was_unreachable {

@@ -20,8 +20,9 @@ pub(super) fn check(inputs: &Inputs, gaps: &PlannedGaps, findings: &mut Vec<Find
     let oldest_control = inputs.state.nodes().controls().map(|node| release_numbers(&node.release)).min().flatten();
     let is_upgrading = inputs.reports().any(|(_, report)| !report.upgrading.is_empty());
     for node in inputs.state.nodes().workers() {
-        if !is_upgrading {
-            findings.extend(check_release(node, oldest_control));
+        // The releases differ during any upgrade, but a worker below the floor has already stopped getting changes.
+        if !is_upgrading || node.is_below_floor() {
+            findings.extend(check_release(&inputs.state, node, oldest_control));
         }
         findings.extend(check_connection(inputs, gaps, node));
         findings.extend(check_missing_data(inputs, node));
@@ -91,7 +92,7 @@ fn check_rejected(inputs: &Inputs, findings: &mut Vec<Finding>) {
 }
 
 /// A worker that was offline during an upgrade lacks the protections of the new release.
-fn check_release(node: &Node, oldest_control: Option<[u32; 3]>) -> Option<Finding> {
+fn check_release(state: &State, node: &Node, oldest_control: Option<[u32; 3]>) -> Option<Finding> {
     let texts = if node.is_below_floor() && node.state != NodeState::Launching {
         [
             "keeps its tasks, but gets no changes until it is upgraded",
@@ -102,8 +103,11 @@ fn check_release(node: &Node, oldest_control: Option<[u32; 3]>) -> Option<Findin
     } else {
         return None;
     };
-    let advice =
-        "Upgrade it with `longshore node upgrade FILE`. If it is off, add `--queue` once the feature level is unpinned";
+    let advice = if state.queue().upgrade_of(node.id).is_some() {
+        "Its upgrade is queued; `longshore queue list` shows the progress"
+    } else {
+        "Upgrade it with `longshore node upgrade FILE`. If it is off, add `--queue` once the feature level is unpinned"
+    };
     Some(warning(Kind::WorkerOutdated, node.id, texts, advice).detail(format!("It has {}", node.version())))
 }
 

@@ -128,6 +128,7 @@ fn describe(state: &State, instance: &Instance, rollout: &Rollout, has_target: i
             described.complete += usize::from(task.has_completed());
         } else {
             described.away += usize::from(!node.takes_changes());
+            described.awaiting_upgrade += usize::from(node.is_below_floor());
         }
     }
     described
