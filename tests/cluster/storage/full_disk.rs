@@ -228,10 +228,11 @@ fn scheduled_snapshots_leave_room_for_writes_and_status_says_when_a_deployment_h
     let Some(disk) = or_skip(SmallDisk::mount(&data, DISK_SIZE)) else { return };
     let config = cluster.dir.path().join("control-1.toml");
     let snapshots = format!("[snapshots]\nfolder = '{}/saved'\nevery = '200ms'\nkeep = 1000\n", data.display());
-    let text = std::fs::read_to_string(&config).unwrap() + &snapshots + "[limits]\ndisk_low_mib = 4\n";
-    std::fs::write(&config, text).unwrap();
+    let unscheduled = std::fs::read_to_string(&config).unwrap() + "[limits]\ndisk_low_mib = 4\n";
+    std::fs::write(&config, unscheduled.clone() + &snapshots).unwrap();
     cluster.controls[0].start(&["--bootstrap=force"]);
-    let put = |key: &str, size: usize| match call(cluster.socket(0), "PUT", &format!("/v1/kv/{key}"), &vec![1; size])? {
+    let socket = cluster.socket(0);
+    let put = |key: &str, size: usize| match call(&socket, "PUT", &format!("/v1/kv/{key}"), &vec![1; size])? {
         response if response.status < 300 => Ok(()),
         response => Err(body_text(&response)),
     };
@@ -248,8 +249,13 @@ fn scheduled_snapshots_leave_room_for_writes_and_status_says_when_a_deployment_h
     assert!(disk.free_bytes() > 6 << 20, "{} bytes are free", disk.free_bytes());
     put("price", 1).unwrap();
 
+    // Further snapshots would take the room of the next version, if packing it is slow.
+    cluster.controls[0].terminate();
+    std::fs::write(&config, unscheduled).unwrap();
     // A disk that is less than 90% full is not low by itself.
     disk.remove_ballast();
+    cluster.controls[0].start(&[]);
+    wait_for("a write", || put("price", 1));
     std::fs::write(app.join("image"), vec![0; 30 << 20]).unwrap();
     cluster.cli(0).text(&["app", "deploy", app.to_str().unwrap()]);
     wait_for("the warning", || {
