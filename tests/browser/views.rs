@@ -17,7 +17,7 @@ const VIEWS: [(&str, Option<&str>); 14] = [
     ("#/instances/shop", Some("#logs")),
     ("#/tasks", None),
     ("#/queue", Some("#queue")),
-    ("#/events?kind=kv", Some("#events")),
+    ("#/events?kind=node", Some("#events")),
     ("#/search?text=o", Some("#found-labels")),
     ("#/topics", None),
     ("#/topics/orders", Some("#records")),
