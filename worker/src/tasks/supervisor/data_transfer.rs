@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 /// How long a pause may take to begin. Signals need a moment, a busy engine or a Troy flow's pipelines need seconds.
 const FIRST_PAUSE_DELAY: Duration = Duration::from_millis(250);
-const LAST_PAUSE_DELAY: Duration = Duration::from_secs(4);
+const LAST_PAUSE_DELAY: Duration = Duration::from_secs(16);
 
 impl Supervisor {
     /// Packs a data directory into the existing file `tar`.
