@@ -83,7 +83,7 @@ compat-with release pattern="": binaries
         LONGSHORE_OLD=$old tests/compat/run-mixed "$2"
     done
 
-# Records a release's fixtures with that release, as root. Parts: archives, troy, images, data_dirs, restored, interface, usage.
+# Records a release's fixtures with that release, as root. Parts: archives, troy, images, data_dirs, restored, lifetime, interface, usage.
 fixtures commit *parts:
     PYTHONPATH=tests/compat python3 -B -m recorder "$@"
 

@@ -234,6 +234,11 @@ fn an_old_archive_runs_with_its_packed_image_and_permissions() {
 }
 
 #[test]
+fn data_dirs_that_all_releases_have_used_in_turn_open_with_all_their_data() {
+    run_in("test_fixtures_0_9.Fixtures", "lifetime");
+}
+
+#[test]
 fn an_old_compose_archive_deploys_and_its_source_packs_to_the_same_bytes() {
     if !has_compose() {
         return;

@@ -85,6 +85,19 @@ class Fixtures(test_fixtures_0_8.Fixtures):
             cluster.text("flow upgrade changed --to 1")
             wait_for("the snapshot's argument", lambda: cluster.stored_report("changed", "w1")["FAILS_ON"] == "none")
 
+    def test_lifetime(self) -> None:
+        with Cluster(NEW) as cluster:
+            subprocess.run(["tar", "-xmzf", self.fixtures / "lifetime.tar.gz", "-C", cluster.dir], check=True)
+            stored = json.loads((self.fixtures / "lifetime.json").read_bytes())
+            cluster.add("c1", NEW)
+            cluster.wait_level(feature_level(NEW))
+            for line, old in stored["reads"].items():
+                assert_same(line, old, cluster.json(line))
+            self.assertEqual(cluster.lines("events")[: len(stored["events"])], stored["events"])
+            before = cluster.report("web")
+            cluster.add("w1", NEW)
+            self.assertEqual(cluster.report("web", after=before)["FIRST_RUN"], before["FIRST_RUN"])
+
     def test_site_dirs(self) -> None:
         with private_engine() as engine, Cluster(NEW) as cluster:
             cluster.env["DOCKER_HOST"] = engine.host

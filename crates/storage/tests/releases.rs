@@ -36,16 +36,18 @@ struct Fixture {
     /// Snapshots that were saved while the log was written, oldest first.
     snapshots: Vec<Vec<u8>>,
     /// A later snapshot from the data directory. Unlike saved snapshots, it includes the outcomes of requests.
-    compacted: Vec<u8>,
+    compacted: Option<Vec<u8>>,
 }
 
 /// Unpacks and loads the recorded data of a release from tests/compat.
 fn fixture(release: &str) -> Fixture {
+    load(&format!("{release}/folders.tar.gz"))
+}
+
+fn load(archive: &str) -> Fixture {
     let dir = tempfile::tempdir().unwrap();
-    let archive = format!("{}/../../tests/compat/{release}/folders.tar.gz", env!("CARGO_MANIFEST_DIR"));
-    let unpacked =
-        Command::new("tar").args(["-xzf", &archive, "c1/log", "states", "compacted.snap"]).current_dir(&dir).status();
-    assert!(unpacked.unwrap().success());
+    let archive = format!("{}/../../tests/compat/{archive}", env!("CARGO_MANIFEST_DIR"));
+    assert!(Command::new("tar").args(["-xzf", &archive]).current_dir(&dir).status().unwrap().success());
     let log = Log::open(&dir.path().join("c1/log")).unwrap();
     let entries = log.read(0, u64::MAX, usize::MAX).unwrap().into_iter().filter_map(|entry| match entry.payload {
         Payload::Proposals(bytes) => Some((entry.position.index, bytes)),
@@ -60,7 +62,7 @@ fn fixture(release: &str) -> Fixture {
     Fixture {
         entries: entries.collect(),
         snapshots: files.iter().map(|file| fs::read(file).unwrap()).collect(),
-        compacted: fs::read(dir.path().join("compacted.snap")).unwrap(),
+        compacted: fs::read(dir.path().join("compacted.snap")).ok(),
     }
 }
 
@@ -110,27 +112,40 @@ fn every_command_is_decoded_and_encoded_to_the_same_bytes() {
 fn every_snapshot_is_read_and_written_to_the_same_bytes() {
     for (release, _) in releases() {
         let Fixture { snapshots, compacted, .. } = fixture(release);
-        for (number, old) in snapshots.iter().chain([&compacted]).enumerate() {
+        for (number, old) in snapshots.iter().chain([&compacted.unwrap()]).enumerate() {
             let (state, meta) = snapshot::read(&mut &old[..]).unwrap();
             assert_same(&format!("snapshot {number} of {release}"), old, &encode_snapshot(&state, &meta));
         }
     }
 }
 
+/// Replays a log, and compares the state with each snapshot that was saved meanwhile. Returns their feature levels.
+fn replay(name: &str, Fixture { entries, snapshots, .. }: Fixture) -> BTreeSet<u32> {
+    let mut state = State::default();
+    let mut entries = entries.into_iter().peekable();
+    let mut levels = BTreeSet::new();
+    for old in snapshots {
+        let (_, meta) = snapshot::read(&mut &old[..]).unwrap();
+        let applied = decode::<SnapshotMetadata>(&meta).unwrap().applied.unwrap().index;
+        while let Some((index, bytes)) = entries.next_if(|(index, _)| *index <= applied) {
+            state.apply_entry(index, &bytes, LEVEL).unwrap();
+        }
+        let description = format!("the state after log entry {applied} of {name}");
+        assert_same(&description, &old, &encode_snapshot(&state.without_outcomes(), &meta));
+        levels.insert(state.level());
+    }
+    levels
+}
+
 #[test]
 fn replaying_the_log_gives_the_states_that_the_release_had() {
     for (release, _) in releases() {
-        let Fixture { entries, snapshots, .. } = fixture(release);
-        let mut state = State::default();
-        let mut entries = entries.into_iter().peekable();
-        for old in snapshots {
-            let (_, meta) = snapshot::read(&mut &old[..]).unwrap();
-            let applied = decode::<SnapshotMetadata>(&meta).unwrap().applied.unwrap().index;
-            while let Some((index, bytes)) = entries.next_if(|(index, _)| *index <= applied) {
-                state.apply_entry(index, &bytes, LEVEL).unwrap();
-            }
-            let description = format!("the state after log entry {applied} of {release}");
-            assert_same(&description, &old, &encode_snapshot(&state.without_outcomes(), &meta));
-        }
+        replay(release, fixture(release));
     }
+}
+
+#[test]
+fn log_that_all_releases_have_written_in_turn_replays_to_the_states_of_each() {
+    let levels = replay("all releases", load("e81c95ed/lifetime.tar.gz"));
+    assert_eq!(levels, BTreeSet::from([2, 5, 8, 9, 10, 11, 12, 13]));
 }

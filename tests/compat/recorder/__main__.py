@@ -11,10 +11,14 @@ from pathlib import Path
 from harness import FIXTURES, HERE, RECORDING_DIR, RELEASES, USAGE_ONLY_RELEASES, Cluster, feature_level, release
 from tour import Tour, recorded_shapes, usage
 
-from . import level_2, level_5, level_8, level_9, level_10, level_11, level_12, level_13
+from . import level_2, level_5, level_8, level_9, level_10, level_11, level_12, level_13, lifetime
 from .output import pack, save
 
 Part = Callable[[Cluster, Path], None]
+
+
+def build(commit: str, *packages: str) -> Path:
+    return Path(subprocess.check_output([HERE / "build-old", commit, *packages], text=True).strip())
 
 
 def save_usage(cluster: Cluster, fixtures: Path) -> None:
@@ -73,12 +77,9 @@ STORED_PARTS: dict[int, dict[str, Part]] = {
         "images": level_12.pack_images,
         "data_dirs": level_13.data_dirs,
         "restored": level_13.restored,
+        "lifetime": partial(lifetime.record, build),
     },
 }
-
-
-def build(commit: str, *packages: str) -> Path:
-    return Path(subprocess.check_output([HERE / "build-old", commit, *packages], text=True).strip())
 
 
 def main() -> None:
