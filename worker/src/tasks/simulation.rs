@@ -38,6 +38,7 @@ mod restores;
 mod scenario;
 mod settling;
 mod site;
+mod situations;
 mod stops;
 mod task;
 mod trace;
@@ -90,7 +91,7 @@ fn invariants_hold_and_sites_converge() {
                 failed.lock().unwrap().insert(seed);
                 continue;
             };
-            totals.lock().unwrap().add(&coverage);
+            totals.lock().unwrap().add(seed, &coverage);
         }
     };
     thread::scope(|scope| {
@@ -104,37 +105,12 @@ fn invariants_hold_and_sites_converge() {
     println!("seeds {seeds:?} passed");
 }
 
-/// These seeds reach situations that fewer than one seed in 10,000 does.
 #[test]
 fn rare_seeds_pass() {
     let states = [CURRENT, FLOOR].map(|level| Cluster::bootstrap(level).state);
-    for (seed, situation) in [
-        (1187, "a task is drained while its last good value is about to be pruned"),
-        (3099, "a task is drained after a complete rollout has left it its values"),
-        (3411, "a second put takes a task out of its wave"),
-        (4174, "a secret changes while a task runs a version that a restore has lost"),
-        (6131, "a revocation restarts the rollout of a wrong value"),
-        (8915, "a task exits after another one has cleared `long_running`"),
-        (10_040, "the snapshot's rollout has yet to move a task"),
-        (10_509, "the snapshot's rollout has since failed, and was rolled back"),
-        (13_936, "the snapshot's canaries have since been rolled back"),
-        (16_907, "a task is drained whose wave a revocation has replaced"),
-        (17_556, "a revocation follows a failed value, whose worker is gone"),
-        (24_176, "a scheduled task catches up during a run"),
-        (31_024, "a task has since returned to an older secret value"),
-        (36_824, "the snapshot's rollout has added a task, which has since adopted a project"),
-        (49_379, "a task is drained before its values are judged"),
-        (52_270, "a version is chosen for newer data, and equals the one that has refused it"),
-        (55_187, "a revocation replaces a rollout whose wave is still open"),
-        (58_611, "a task that has failed with new values is sent further ones"),
-        (64_120, "a frozen task runs the snapshot's version with other arguments"),
-        (68_513, "a secret is revoked that only a lost, last good version declares"),
-        (83_208, "the retry of a halted catch-up is replaced by a rollout that fails"),
-        (94_072, "a worker returns with a project whose service keeps crashing"),
-        (99_377, "the snapshot's wave has yet to take a former site's value away"),
-    ] {
-        println!("seed {seed}: {situation}");
-        simulate(seed, &states, false);
+    for &(situation, seed) in situations::SEEDS {
+        let has_met = simulate(seed, &states, false).has_met(situation);
+        assert!(has_met, "seed {seed} no longer reaches {situation:?}; `just simulate 0..10000` prints one that does");
     }
 }
 

@@ -1,6 +1,7 @@
 //! Lists the invariants, and counts the seeds that put each to the test. One that is seldom reached proves little.
 
 use super::exclusions::Exclusion;
+use super::situations::Situation;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,6 +72,7 @@ invariants! {
 pub(super) struct Coverage {
     invariants: RefCell<BTreeSet<Invariant>>,
     exclusions: RefCell<BTreeSet<Exclusion>>,
+    situations: RefCell<BTreeSet<Situation>>,
 }
 
 impl Coverage {
@@ -82,6 +84,16 @@ impl Coverage {
         if condition {
             self.reach(invariant);
         }
+    }
+
+    pub(super) fn meet_if(&self, condition: bool, situation: Situation) {
+        if condition {
+            self.situations.borrow_mut().insert(situation);
+        }
+    }
+
+    pub(super) fn has_met(&self, situation: Situation) -> bool {
+        self.situations.borrow().contains(&situation)
     }
 
     /// Returns `applies`, and counts the exclusion if that is true.
@@ -99,11 +111,15 @@ pub(super) struct Totals {
     seeds: u64,
     invariants: BTreeMap<Invariant, u64>,
     exclusions: BTreeMap<Exclusion, u64>,
+    first_seeds: BTreeMap<Situation, u64>,
 }
 
 impl Totals {
-    pub(super) fn add(&mut self, run: &Coverage) {
+    pub(super) fn add(&mut self, seed: u64, run: &Coverage) {
         self.seeds += 1;
+        for situation in run.situations.take() {
+            self.first_seeds.entry(situation).and_modify(|first| *first = seed.min(*first)).or_insert(seed);
+        }
         for invariant in run.invariants.take() {
             *self.invariants.entry(invariant).or_default() += 1;
         }
@@ -116,6 +132,7 @@ impl Totals {
     pub(super) fn check(&self) {
         println!("seeds that have tested each invariant: {:#?}", self.invariants);
         println!("seeds in which each exclusion has applied: {:#?}", self.exclusions);
+        println!("the first seed that has reached each rare situation: {:#?}", self.first_seeds);
         for (invariant, max_seeds) in MAX_SEEDS_PER_TEST {
             let count = self.invariants.get(invariant).copied().unwrap_or(0);
             assert!(count >= self.seeds / max_seeds, "only {count} of {} seeds test {invariant:?}", self.seeds);

@@ -202,6 +202,7 @@ impl<'a> Operator<'a> {
     pub(super) fn restore(&mut self) {
         self.world.run_for(RESTART_MS);
         self.world.trace(format_args!("operator: restores the snapshot"));
+        super::situations::before_restore(self.world, &self.snapshot);
         self.world.memory.had_restore = true;
         let stopping = self.snapshot.flows().tasks().iter().filter(|task| !task.should_run() && !task.is_done());
         self.world.memory.stopping_in_snapshot = stopping.map(|task| task.id.clone()).collect();

@@ -8,7 +8,7 @@ use super::exclusions::Exclusion;
 use super::invariants::{self, Memory};
 use super::random::Random;
 use super::site::{Message, Site};
-use super::{interruptions, reboots, stops, trace};
+use super::{interruptions, reboots, situations, stops, trace};
 use longshore_state::reconcile::{Reconciliation, Step, StepKey};
 use longshore_state::{Command, Outcome, State};
 use longshore_wire::NodeId;
@@ -143,6 +143,7 @@ impl World {
 
     /// Applies a command, and wakes the leader and the affected proxies.
     pub(super) fn commit(&mut self, command: Command) -> Outcome {
+        situations::before_command(self, &command);
         let before = self.state().without_outcomes();
         let is_plan = matches!(
             command,
