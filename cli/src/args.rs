@@ -318,7 +318,7 @@ mod tests {
         let root = Args::command();
         let command = |name| root.find_subcommand("flow").unwrap().find_subcommand(name).unwrap();
         let flag = command("update").get_arguments().find(|argument| argument.get_id() == "store_options").unwrap();
-        let stored = <rollout::StorableOptions as clap::Args>::augment_args(clap::Command::new("stored"));
+        let stored = <rollout::StorableFlags as clap::Args>::augment_args(clap::Command::new("stored"));
         for help in [command("start").get_after_help(), flag.get_help()].map(|help| help.unwrap().to_string()) {
             for name in stored.get_arguments().map(|argument| argument.get_long().unwrap()) {
                 assert!(help.contains(&format!("--{name}")), "--{name} is missing from: {help}");

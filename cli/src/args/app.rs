@@ -1,7 +1,7 @@
 //! Arguments of `longshore app`.
 
 use super::ReadOptions;
-use super::rollout::RolloutOptions;
+use super::rollout::RolloutFlags;
 use clap::{Args, Subcommand, ValueEnum};
 use longshore_wire::version::VersionDetails;
 use std::path::PathBuf;
@@ -31,7 +31,7 @@ pub enum App {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waves: RolloutOptions,
+        waves: RolloutFlags,
     },
     /// Keep the settings for which adoptions were refused, as site directories and secrets
     Import(Import),

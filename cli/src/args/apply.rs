@@ -1,6 +1,6 @@
 //! Arguments of `longshore apply`.
 
-use super::rollout::RolloutOptions;
+use super::rollout::RolloutFlags;
 use clap::Args;
 use std::path::PathBuf;
 
@@ -26,5 +26,5 @@ pub struct Apply {
     #[arg(long, value_name = "TEXT", value_parser = super::app::parse_note)]
     pub note: Option<String>,
     #[command(flatten)]
-    pub waves: RolloutOptions,
+    pub waves: RolloutFlags,
 }

@@ -1,7 +1,7 @@
 //! Arguments of `longshore flow`.
 
 use super::ReadOptions;
-use super::rollout::{ConsentFlags, ROLLOUTS, RolloutOptions, StorableOptions, WindowOptions};
+use super::rollout::{ConsentFlags, ROLLOUTS, RolloutFlags, StorableFlags, WindowOptions};
 use clap::{Args, Subcommand};
 use longshore_wire::lease::LeaseLength;
 
@@ -135,7 +135,7 @@ pub struct Start {
     #[command(flatten)]
     pub window: WindowOptions,
     #[command(flatten)]
-    pub stored: StorableOptions,
+    pub stored: StorableFlags,
 }
 
 /// Parses the value of `--per`.
@@ -223,7 +223,7 @@ pub struct Update {
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
-    pub waves: RolloutOptions,
+    pub waves: RolloutFlags,
 }
 
 /// The command-line arguments of `longshore flow upgrade`.
@@ -238,7 +238,7 @@ pub struct Upgrade {
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
-    pub waves: RolloutOptions,
+    pub waves: RolloutFlags,
 }
 
 /// The command-line arguments of `longshore flow rollback`.
@@ -254,7 +254,7 @@ pub struct Rollback {
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
-    pub waves: RolloutOptions,
+    pub waves: RolloutFlags,
 }
 
 /// The command-line arguments of `longshore flow promote`.

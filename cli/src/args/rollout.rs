@@ -23,7 +23,7 @@ pub struct ConsentFlags {
 
 /// The rollout options that can also be stored with an instance.
 #[derive(Debug, Default, Args)]
-pub struct StorableOptions {
+pub struct StorableFlags {
     /// Tasks per wave, for example 5 or 25% [default: 10%; for a rollback, as in the last upgrade]
     #[arg(long, value_name = "N", help_heading = ROLLOUTS)]
     pub batch: Option<String>,
@@ -55,9 +55,9 @@ pub struct StorableOptions {
     "batch", "max_failures", "deadline", "min_ready", "auto_rollback", "canary", "freeze", "no_auto_rollback",
     "no_canary", "no_freeze", "now", "wait", "detach", "empty", "purge", "force",
 ])]
-pub struct RolloutOptions {
+pub struct RolloutFlags {
     #[command(flatten)]
-    pub storable: StorableOptions,
+    pub storable: StorableFlags,
     #[command(flatten)]
     pub consents: ConsentFlags,
     /// Do not roll back automatically, even if the instance's stored options say so

@@ -21,7 +21,7 @@ pub use file::ApplyFile;
 
 use crate::args::Globals;
 use crate::args::apply::Apply;
-use crate::args::rollout::RolloutOptions;
+use crate::args::rollout::RolloutFlags;
 use crate::common::Remote;
 use crate::common::delivery;
 use crate::common::failover;
@@ -200,7 +200,7 @@ async fn wait_for_instances(
     remote: &Remote,
     apps: &Apps,
     watched: Vec<Watched>,
-    waves: &RolloutOptions,
+    waves: &RolloutFlags,
 ) -> anyhow::Result<()> {
     let client = &remote.api;
     let mut since_change = Instant::now();
@@ -242,7 +242,7 @@ async fn wait_for_instances(
 }
 
 /// How long an instance's tasks may take to become healthy, as in a wave.
-fn time_for_verdicts(remote: &Remote, apps: &Apps, instance: &Instance, waves: &RolloutOptions) -> Duration {
+fn time_for_verdicts(remote: &Remote, apps: &Apps, instance: &Instance, waves: &RolloutFlags) -> Duration {
     let stored = instance.rollout_options.clone().unwrap_or_default();
     let deadline =
         waves.storable.deadline.or(stored.deadline_ms.map(Duration::from_millis)).or(remote.explicit_timeout);

@@ -1,6 +1,6 @@
 //! Converts rollout options and maintenance windows from the command line to the API's types, and describes them.
 
-use crate::args::rollout::{ConsentFlags, RolloutOptions, StorableOptions, WindowOptions};
+use crate::args::rollout::{ConsentFlags, RolloutFlags, StorableFlags, WindowOptions};
 use crate::error::CliError;
 use crate::output;
 use longshore_api::instances::{self, StartRollout, Window};
@@ -21,7 +21,7 @@ pub(crate) fn consenting(client: &Client, flags: ConsentFlags) -> Client {
 }
 
 /// Converts the options of one rollout to an API request without a target version.
-pub(crate) fn to_request(waves: &RolloutOptions) -> StartRollout {
+pub(crate) fn to_request(waves: &RolloutFlags) -> StartRollout {
     let mut request = StartRollout { now: waves.now, ..to_stored(&waves.storable).unwrap_or_default().into() };
     if waves.no_auto_rollback {
         request.auto_rollback = Some(false);
@@ -36,7 +36,7 @@ pub(crate) fn to_request(waves: &RolloutOptions) -> StartRollout {
 }
 
 /// Converts options to the form in which an instance stores them. Returns `None` if no option is set.
-pub(crate) fn to_stored(options: &StorableOptions) -> Option<instances::RolloutOptions> {
+pub(crate) fn to_stored(options: &StorableFlags) -> Option<instances::RolloutOptions> {
     let stored = instances::RolloutOptions {
         batch: options.batch.clone().map(Batch::Text),
         max_failures: options.max_failures.map(|count| count as usize),

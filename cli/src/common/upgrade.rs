@@ -1,6 +1,6 @@
 //! Upgrades instances, and follows their rollouts.
 
-use crate::args::rollout::RolloutOptions;
+use crate::args::rollout::RolloutFlags;
 use crate::common::follow::follow;
 use crate::common::options;
 use crate::common::plan;
@@ -22,7 +22,7 @@ pub(crate) async fn upgrade_instance(
     client: &Client,
     name: &str,
     to: Option<u32>,
-    waves: &RolloutOptions,
+    waves: &RolloutFlags,
 ) -> anyhow::Result<Instance> {
     let before = client.call(instances::SHOW, [name]).await?;
     let request = StartRollout { to, ..options::to_request(waves) };
@@ -40,7 +40,7 @@ pub(crate) async fn upgrade_instance(
 }
 
 /// Upgrades the instances of a newly deployed app one by one. After a failure, the remaining instances are skipped.
-pub(crate) async fn upgrade_all(client: &Client, deployed: &Deployed, waves: &RolloutOptions) -> anyhow::Result<()> {
+pub(crate) async fn upgrade_all(client: &Client, deployed: &Deployed, waves: &RolloutFlags) -> anyhow::Result<()> {
     let client = &options::consenting(client, waves.consents);
     let mut result = Ok(());
     let mut has_failed = false;
@@ -93,7 +93,7 @@ pub(crate) async fn announce_and_follow(
     client: &Client,
     mut instance: Instance,
     rollout: Option<Rollout>,
-    (since, waves): (u64, &RolloutOptions),
+    (since, waves): (u64, &RolloutFlags),
 ) -> anyhow::Result<Instance> {
     let plan = instance.plan.take();
     plan.iter().for_each(plan::print_warnings);

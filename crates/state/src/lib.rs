@@ -69,7 +69,7 @@ pub use flows::delivery::LossHistory;
 pub use flows::image_pins::{ImageDecision, PinImage};
 pub use flows::numbered_specs::Specification;
 pub use flows::options::{
-    Batch, Canary, Distribution, Failover, InstanceSpec, MAX_PARTITIONS, PlacementSpec, RolloutDefaults,
+    Batch, Canary, Distribution, Failover, InstanceSpec, MAX_PARTITIONS, PlacementSpec, RolloutOptions,
     RolloutOverrides, StartFlags, UpgradeOptions, UpgradeTarget, WhenLost, WindowChange,
 };
 pub use flows::overdue::OverdueRun;

@@ -6,7 +6,7 @@ use longshore_api::nodes::{self, NodeQuery};
 use longshore_api::topics::{self, NewTopic};
 use longshore_cli::args::apply::Apply;
 use longshore_cli::args::local::Dev;
-use longshore_cli::args::rollout::RolloutOptions;
+use longshore_cli::args::rollout::RolloutFlags;
 use longshore_cli::commands::apply::{ApplyFile, Apps, apply};
 use longshore_cli::common::Remote;
 use longshore_cli::output::{self, Format};
@@ -45,7 +45,7 @@ pub(super) async fn launch(
         .flows()
         .flat_map(|(app, flow)| secrets::declared_secrets(app, &flow.secrets, flow.settings.login_secrets().collect()));
     secrets::put(client, args, declared.collect()).await?;
-    let mut waves = RolloutOptions::default();
+    let mut waves = RolloutFlags::default();
     waves.storable.batch = Some("100%".to_owned());
     waves.no_canary = true;
     waves.detach = true;

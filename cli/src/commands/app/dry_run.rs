@@ -2,7 +2,7 @@
 
 use super::open_archive;
 use crate::args::app::Deploy;
-use crate::args::rollout::RolloutOptions;
+use crate::args::rollout::RolloutFlags;
 use crate::common::Remote;
 use crate::common::apps::{AppArchive, describe_archive, describe_unchecked};
 use crate::common::options;
@@ -31,7 +31,7 @@ struct DryRun {
 }
 
 /// Packs the app and prints the plan. `upgrade` has the rollout options if `--upgrade` is set.
-pub(super) async fn run(remote: &Remote, source: &Deploy, upgrade: Option<&RolloutOptions>) -> anyhow::Result<()> {
+pub(super) async fn run(remote: &Remote, source: &Deploy, upgrade: Option<&RolloutFlags>) -> anyhow::Result<()> {
     let client = &remote.api;
     let (packed, details) = open_archive(client, source, AppArchive::pack_whole).await?;
     packed.check_name(client).await?;

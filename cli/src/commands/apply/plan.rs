@@ -16,7 +16,7 @@ use super::report::compare_options;
 use super::report::compare_windows;
 use super::report::field_change;
 use crate::args::apply::Apply;
-use crate::args::rollout::RolloutOptions;
+use crate::args::rollout::RolloutFlags;
 use crate::common::apps::describe_unchecked;
 use crate::common::options;
 use crate::common::plan::assigned_workers;
@@ -238,12 +238,7 @@ impl Plan {
     }
 
     /// `flags` is `None` if the cluster cannot take them with a start.
-    async fn plan_start(
-        &mut self,
-        client: &Client,
-        entry: &FlowEntry<'_>,
-        flags: &RolloutOptions,
-    ) -> anyhow::Result<()> {
+    async fn plan_start(&mut self, client: &Client, entry: &FlowEntry<'_>, flags: &RolloutFlags) -> anyhow::Result<()> {
         let FlowEntry { file, apps, name, flow, resolved } = *entry;
         let on = flow.on.get_ref().to_string();
         let selector = flow.selector.get_ref();
@@ -406,7 +401,7 @@ impl Plan {
 fn rollout_change(
     instance: &Instance,
     waits_for: Option<UnsettledReason>,
-    waves: &RolloutOptions,
+    waves: &RolloutFlags,
 ) -> Option<FieldChange> {
     let is_staging = || {
         let mut phases = instance.tasks.iter().filter(|task| !task.frozen).filter_map(task::phase);

@@ -3,7 +3,7 @@
 use super::parse_when_lost;
 use super::specifications;
 use crate::args::flow::{Promote, Rollback, Update, Upgrade};
-use crate::args::rollout::RolloutOptions;
+use crate::args::rollout::RolloutFlags;
 use crate::common::Remote;
 use crate::common::arguments;
 use crate::common::failover;
@@ -191,7 +191,7 @@ pub(super) async fn promote(remote: &Remote, args: &Promote) -> anyhow::Result<(
     output::message(&format!("promoted the rollout of {}", display_text(name)));
     let rollout = spec_rollout(&instance).cloned();
     let since = rollout.as_ref().map_or(0, |rollout| rollout.id);
-    let mut waves = RolloutOptions::default();
+    let mut waves = RolloutFlags::default();
     waves.detach = args.detach;
     remote.print(&announce_and_follow(client, instance, rollout, (since, &waves)).await?, |_| Ok(()))
 }

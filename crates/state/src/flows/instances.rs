@@ -1,7 +1,7 @@
 //! Starts, pauses, resumes and stops instances, and builds the specifications that workers run.
 
 use crate::flows::Flows;
-use crate::flows::options::{Canary, Distribution, Failover, InstanceSpec, RolloutDefaults, WhenLost};
+use crate::flows::options::{Canary, Distribution, Failover, InstanceSpec, RolloutOptions, WhenLost};
 use crate::flows::record::{AppVersion, DesiredInstanceState, Instance};
 use crate::nodes::selector::Selector;
 use crate::outcome::{ApplyContext, Outcome, Reply};
@@ -183,7 +183,7 @@ fn check_names(spec: &InstanceSpec) -> Result<(), String> {
 /// Checks an instance's window and stored rollout options.
 pub(crate) fn check_settings(
     window: Option<&Window>,
-    defaults: &RolloutDefaults,
+    defaults: &RolloutOptions,
     when_lost: WhenLost,
 ) -> Result<(), Failure> {
     if window.is_some() && when_lost == WhenLost::Replace {

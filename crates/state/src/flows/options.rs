@@ -48,7 +48,7 @@ pub struct InstanceSpec {
     pub managed_by: Option<String>,
     /// The options for later rollouts.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub rollout_defaults: RolloutDefaults,
+    pub rollout_defaults: RolloutOptions,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flags: Option<Box<StartFlags>>,
     /// The maintenance window in which tasks switch to a new specification.
@@ -238,7 +238,7 @@ pub enum UpgradeTarget {
     Previous,
 }
 
-/// The settings of a rollout.
+/// What a rollout stores of its [`RolloutOptions`], with the defaults filled in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeOptions {
     /// The number of tasks per wave.
@@ -337,9 +337,9 @@ mod tests {
     }
 }
 
-/// The rollout options that are stored with an instance. A request's own options take precedence.
+/// The options of a rollout, as a command gives them or an instance stores them. [`UpgradeOptions`] is derived from it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct RolloutDefaults {
+pub struct RolloutOptions {
     /// See [`UpgradeOptions::batch`].
     pub batch: Option<Batch>,
     /// See [`UpgradeOptions::max_failures`].
@@ -358,7 +358,7 @@ pub struct RolloutDefaults {
     pub freeze: Option<String>,
 }
 
-impl RolloutDefaults {
+impl RolloutOptions {
     /// The stored options, with the built-in default for each one that is unset.
     pub fn options(&self) -> UpgradeOptions {
         self.over(UpgradeOptions::default())
@@ -418,7 +418,7 @@ impl RolloutOverrides {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StartFlags {
     /// The options for this start, and for the rollout that continues after a stop.
-    pub options: RolloutDefaults,
+    pub options: RolloutOptions,
     #[serde(rename = "gates")]
     pub overrides: RolloutOverrides,
     /// Whether a stopped instance loses the stored options and the window that the start does not set.

@@ -2,7 +2,7 @@
 
 use crate::flows::delivery::InstanceDelivery;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{Distribution, Failover, RolloutDefaults, WhenLost};
+use crate::flows::options::{Distribution, Failover, RolloutOptions, WhenLost};
 use crate::flows::rollout::{Rollout, VersionWarning};
 use crate::flows::schedules::TickClaims;
 use crate::flows::secrets::SecretRollout;
@@ -162,7 +162,7 @@ pub struct Instance {
     pub managed_by: Option<String>,
     /// The options for rollouts that do not set their own.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub rollout_defaults: RolloutDefaults,
+    pub rollout_defaults: RolloutOptions,
     /// The `min_ready` of the command that has started the instance. It replaces the stored one until the first rollout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_min_ready_ms: Option<u64>,

@@ -2,7 +2,7 @@
 //! that cannot apply causes a warning. A command that changes no task satisfies every option.
 
 use crate::flows::Flows;
-use crate::flows::options::{Canary, RolloutDefaults, UpgradeOptions, UpgradeTarget};
+use crate::flows::options::{Canary, RolloutOptions, UpgradeOptions, UpgradeTarget};
 use crate::flows::record::Instance;
 use crate::flows::rollout::{Rollout, TargetPlacement};
 use crate::nodes::record::Node;
@@ -14,17 +14,12 @@ use longshore_wire::{Code, Failure};
 pub enum ChangeKind<'a> {
     Upgrade(UpgradeTarget),
     /// An update, with the options that it stores.
-    Update(Option<&'a RolloutDefaults>),
+    Update(Option<&'a RolloutOptions>),
 }
 
 /// An option comes from the command, or else from the rollout that the command continues, or else from the instance's
 /// stored options.
-pub fn resolve_options(
-    flows: &Flows,
-    instance: &Instance,
-    kind: ChangeKind,
-    given: &RolloutDefaults,
-) -> UpgradeOptions {
+pub fn resolve_options(flows: &Flows, instance: &Instance, kind: ChangeKind, given: &RolloutOptions) -> UpgradeOptions {
     let stored = instance.rollout_defaults.options();
     let inherited = match (kind, instance.running_rollout()) {
         (ChangeKind::Upgrade(to), Some(running)) if flows.apps.resolve_version(instance, to) == Some(running.to) => {
@@ -39,11 +34,11 @@ pub fn resolve_options(
             UpgradeOptions { auto_rollback: instance.specification(instance.spec()).protects_below > 0, ..stored }
         }
         (ChangeKind::Upgrade(_), _) => stored,
-        (ChangeKind::Update(storing), None) => storing.map_or(stored, RolloutDefaults::options),
+        (ChangeKind::Update(storing), None) => storing.map_or(stored, RolloutOptions::options),
         (ChangeKind::Update(storing), Some(running)) => {
             // A rollback never has automatic rollback, which must not disable it for the next change.
             let source =
-                if running.is_rollback { storing.map_or(stored, RolloutDefaults::options) } else { running.options };
+                if running.is_rollback { storing.map_or(stored, RolloutOptions::options) } else { running.options };
             let running = UpgradeOptions { auto_rollback: source.auto_rollback, ..running.options };
             storing.filter(|new| **new != instance.rollout_defaults).map_or(running, |new| new.over(running))
         }

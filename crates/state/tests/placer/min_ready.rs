@@ -2,11 +2,11 @@
 
 use super::fixture::Fixture;
 use super::{commit, start};
-use longshore_state::{Command, InstanceSpec, RolloutDefaults, Task, Update, UpgradeOptions, UpgradeTarget};
+use longshore_state::{Command, InstanceSpec, RolloutOptions, Task, Update, UpgradeOptions, UpgradeTarget};
 use longshore_wire::level::{MIN_READY, PLANNED_ROLLOUTS};
 
-fn stored(min_ready_ms: u64) -> RolloutDefaults {
-    RolloutDefaults { min_ready_ms: Some(min_ready_ms), ..RolloutDefaults::default() }
+fn stored(min_ready_ms: u64) -> RolloutOptions {
+    RolloutOptions { min_ready_ms: Some(min_ready_ms), ..RolloutOptions::default() }
 }
 
 fn start_with(min_ready_ms: u64) -> Command {
@@ -74,6 +74,6 @@ fn only_commands_with_min_ready_need_its_feature_level() {
     assert_eq!([start_with(0), store(0), upgrade(Some(0))].map(level), [MIN_READY; 3]);
     assert_eq!(level(upgrade(None)), PLANNED_ROLLOUTS);
     assert!(
-        !serde_json::to_string(&(UpgradeOptions::default(), RolloutDefaults::default())).unwrap().contains("min_ready")
+        !serde_json::to_string(&(UpgradeOptions::default(), RolloutOptions::default())).unwrap().contains("min_ready")
     );
 }

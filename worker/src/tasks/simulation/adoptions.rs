@@ -13,7 +13,7 @@ use super::site::Site;
 use super::world::{REPORT_MS, World};
 use super::{MAX_SITES, START_UNIX_MS, reboots};
 use longshore_state::{
-    Batch, Command, InstanceSpec, RolloutDefaults, RolloutOverrides, Update, UpgradeOptions, UpgradeTarget,
+    Batch, Command, InstanceSpec, RolloutOptions, RolloutOverrides, Update, UpgradeOptions, UpgradeTarget,
 };
 
 /// What these invariants remember of earlier steps.
@@ -57,11 +57,11 @@ fn start(operator: &mut Operator) -> UpgradeOptions {
     let World { app, random, memory, .. } = &mut *operator.world;
     (app.adopts, app.has_health_check) = (true, true);
     memory.adoptions.batch = random.pick(&[1, 1, 2]);
-    let rollout_defaults = RolloutDefaults {
+    let rollout_defaults = RolloutOptions {
         batch: Some(Batch::Count(memory.adoptions.batch)),
         deadline_ms: Some(DEADLINE_MS),
         auto_rollback: Some(operator.always_rolls_back),
-        ..RolloutDefaults::default()
+        ..RolloutOptions::default()
     };
     let spec = InstanceSpec {
         instance: TILL.to_owned(),

@@ -23,7 +23,7 @@ use super::site::Host;
 use super::task::Task as WorkerTask;
 use super::world::World;
 use longshore_state::{
-    Batch, Canary, Command, DesiredInstanceState, Instance, Rollout, RolloutDefaults, RolloutOverrides, RolloutState,
+    Batch, Canary, Command, DesiredInstanceState, Instance, Rollout, RolloutOptions, RolloutOverrides, RolloutState,
     SecretRollout, Task, Update, UpgradeOptions, UpgradeTarget,
 };
 use longshore_wire::deployment::{NO_SECRET_VALUE, Phase};
@@ -292,7 +292,7 @@ fn thaw(operator: &mut Operator) {
         let stored = operator.world.state().flows().instances().get(name).unwrap().rollout_defaults.clone();
         let update = Update {
             instance: name.to_owned(),
-            rollout_defaults: Some(RolloutDefaults { freeze: None, ..stored }),
+            rollout_defaults: Some(RolloutOptions { freeze: None, ..stored }),
             overrides: RolloutOverrides { freeze: Some(String::new()), ..RolloutOverrides::default() },
             ..Update::default()
         };

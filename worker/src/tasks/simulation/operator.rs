@@ -8,7 +8,7 @@ use super::random::Random;
 use super::site::{Host, Site};
 use super::world::{REPORT_MS, RESTART_MS, World};
 use longshore_state::{
-    Batch, Canary, Command, DesiredInstanceState, Distribution, InstanceSpec, Reply, Rollout, RolloutDefaults,
+    Batch, Canary, Command, DesiredInstanceState, Distribution, InstanceSpec, Reply, Rollout, RolloutOptions,
     RolloutOverrides, Sealed, SecretCommand, SecretName, State, UpgradeOptions, UpgradeTarget, WhenLost,
 };
 use longshore_wire::Labels;
@@ -232,7 +232,7 @@ impl<'a> Operator<'a> {
     /// Starts an instance with random stored options.
     pub(super) fn start(&mut self, instance: &'static str) {
         let UpgradeOptions { batch, max_failures, min_ready_ms, .. } = self.random_options();
-        let rollout_defaults = RolloutDefaults {
+        let rollout_defaults = RolloutOptions {
             batch: Some(batch),
             max_failures: Some(max_failures),
             deadline_ms: Some(DEADLINE_MS),

@@ -4,7 +4,7 @@ use super::app::{APP, Contents, PRINTER_LABEL, SECRETS, SITE_LABEL, TILL, WRONG_
 use super::coverage::Invariant;
 use super::operator::{DEADLINE_MS, Earlier, Operator, Value, secret_name};
 use super::world::World;
-use longshore_state::{Batch, Command, InstanceSpec, RolloutDefaults, RolloutState};
+use longshore_state::{Batch, Command, InstanceSpec, RolloutOptions, RolloutState};
 use longshore_wire::task::DesiredNodeState;
 
 const COMMANDS: usize = 12;
@@ -25,10 +25,10 @@ pub(super) fn run(operator: &mut Operator) {
         operator.label(site, PRINTER_LABEL, Some(0));
         operator.put(secret_name(SECRETS[0], Some(site / workers_per_site)), Value::Right, Earlier::Keep);
     }
-    let rollout_defaults = RolloutDefaults {
+    let rollout_defaults = RolloutOptions {
         batch: Some(Batch::Count(batch)),
         max_failures: Some(max_failures),
-        ..RolloutDefaults::default()
+        ..RolloutOptions::default()
     };
     let (instance, app, flow) = (TILL.to_owned(), APP.to_owned(), TILL.to_owned());
     assert!(operator.send(Command::StartInstance(InstanceSpec {

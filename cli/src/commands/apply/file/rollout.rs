@@ -4,7 +4,7 @@ use super::ApplyFile;
 use super::parse_selector;
 use super::text_or_number;
 use crate::args::parse_duration;
-use crate::args::rollout::{StorableOptions, parse_canary, parse_min_ready};
+use crate::args::rollout::{StorableFlags, parse_canary, parse_min_ready};
 use crate::common::options::build_window;
 use crate::common::options::to_stored;
 use crate::common::options::warn_about_cron;
@@ -57,7 +57,7 @@ impl ApplyFile {
             deadline if deadline < MIN_DEADLINE => Err("the deadline must be at least 1 s".to_owned()),
             deadline => Ok(deadline),
         };
-        Ok(to_stored(&StorableOptions {
+        Ok(to_stored(&StorableFlags {
             batch: self.parse_optional(raw.batch, batch)?,
             max_failures: self.parse_optional(raw.max_failures, max_failures)?,
             deadline: self.parse_optional(raw.deadline, deadline)?,

@@ -4,7 +4,7 @@ use crate::api::views::read::parse_selector;
 use longshore_api::instances::{self as api, StartRollout};
 use longshore_api::requests;
 use longshore_http::Problem;
-use longshore_state::{Batch, Canary, RolloutDefaults, RolloutOverrides, StartFlags};
+use longshore_state::{Batch, Canary, RolloutOptions, RolloutOverrides, StartFlags};
 use longshore_wire::deployment::Window;
 
 /// The shortest deadline of a rollout.
@@ -13,7 +13,7 @@ const MIN_DEADLINE_MS: u64 = 1000;
 const DEFAULT_TIME_ZONE: &str = "UTC";
 
 /// Parses the options that a request gives, except for those of [`parse_overrides`].
-pub(crate) fn parse_given(request: &StartRollout) -> Result<RolloutDefaults, Problem> {
+pub(crate) fn parse_given(request: &StartRollout) -> Result<RolloutOptions, Problem> {
     parse_stored(api::RolloutOptions { canary: None, freeze: None, ..request.options() })
 }
 
@@ -41,9 +41,9 @@ pub(crate) fn parse_start_flags(
 }
 
 /// Parses the rollout options to store with an instance.
-pub(crate) fn parse_stored(options: api::RolloutOptions) -> Result<RolloutDefaults, Problem> {
+pub(crate) fn parse_stored(options: api::RolloutOptions) -> Result<RolloutOptions, Problem> {
     let canary = options.canary.map(|text| parse_canary(&text)).transpose()?;
-    Ok(RolloutDefaults {
+    Ok(RolloutOptions {
         batch: options.batch.as_ref().map(parse_batch).transpose()?,
         max_failures: options.max_failures,
         deadline_ms: options.deadline_ms.map(check_deadline).transpose()?,
@@ -55,7 +55,7 @@ pub(crate) fn parse_stored(options: api::RolloutOptions) -> Result<RolloutDefaul
 }
 
 /// Describes an instance's stored rollout options. Returns `None` if it has none.
-pub(crate) fn describe_stored(stored: &RolloutDefaults) -> Option<api::RolloutOptions> {
+pub(crate) fn describe_stored(stored: &RolloutOptions) -> Option<api::RolloutOptions> {
     let options = api::RolloutOptions {
         batch: stored.batch.map(|batch| match batch {
             Batch::Count(count) => requests::Batch::Count(count as u64),

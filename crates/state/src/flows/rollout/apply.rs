@@ -3,7 +3,7 @@
 use super::{CanaryPhase, Purpose, Rollout, RolloutState, RolloutSubject, Step, TaskStep, Turn, TurnResult};
 use crate::flows::Flows;
 use crate::flows::deployments::CatchUp;
-use crate::flows::options::{Canary, Distribution, RolloutDefaults, UpgradeOptions};
+use crate::flows::options::{Canary, Distribution, RolloutOptions, UpgradeOptions};
 use crate::flows::record::Instance;
 use crate::flows::tasks::Task;
 use crate::outcome::ApplyContext;
@@ -262,7 +262,7 @@ fn misfit() -> Failure {
     Failure::new(Code::Conflict, "a step of the rollout does not fit the instance's state")
 }
 
-fn set_rollout_defaults(instance: &mut Instance, defaults: &RolloutDefaults) {
+fn set_rollout_defaults(instance: &mut Instance, defaults: &RolloutOptions) {
     if instance.rollout_defaults.min_ready_ms != defaults.min_ready_ms {
         instance.first_min_ready_ms = None;
     }

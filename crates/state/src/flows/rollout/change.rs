@@ -6,7 +6,7 @@
 use super::{Rollout, RolloutState, VersionWarning};
 use crate::flows::Flows;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{RolloutDefaults, RolloutOverrides, UpgradeOptions, WhenLost, WindowChange};
+use crate::flows::options::{RolloutOptions, RolloutOverrides, UpgradeOptions, WhenLost, WindowChange};
 use crate::flows::record::Instance;
 use crate::outcome::ApplyContext;
 use longshore_wire::data::is_default;
@@ -47,7 +47,7 @@ pub struct Update {
     pub overrides: RolloutOverrides,
     /// Replaces the instance's stored rollout options.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rollout_defaults: Option<RolloutDefaults>,
+    pub rollout_defaults: Option<RolloutOptions>,
     /// Sets or removes the instance's maintenance window.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub window: Option<WindowChange>,

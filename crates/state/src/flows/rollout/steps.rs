@@ -2,7 +2,7 @@
 
 use crate::flows::deployments::SwitchPolicy;
 use crate::flows::numbered_specs::Specification;
-use crate::flows::options::{Canary, Failover, RolloutDefaults, UpgradeOptions};
+use crate::flows::options::{Canary, Failover, RolloutOptions, UpgradeOptions};
 use crate::flows::record::Instance;
 use crate::flows::rollout::Rollout;
 use crate::flows::tasks::Task;
@@ -24,7 +24,7 @@ pub struct RolloutPlan {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Step {
     /// Replaces the instance's `managed_by`, stored options and window, which belong to no specification.
-    Configure(Option<String>, RolloutDefaults, Option<Window>),
+    Configure(Option<String>, RolloutOptions, Option<Window>),
     /// Stores a specification under this number.
     DefineSpec(u32, Box<Specification>),
     /// Allows this specification to start on the data of every version that was chosen before.
