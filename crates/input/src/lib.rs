@@ -9,5 +9,5 @@ mod text;
 mod units;
 
 pub use argument::{check_integers, parse_argument};
-pub use text::{decode, decode_lossy, read_certificates, read_pem, read_text, trim};
+pub use text::{decode, decode_lossy, read_certificates, read_pem, read_text, trim, without_mark};
 pub use units::{format_duration, format_millis, parse_duration, parse_size};

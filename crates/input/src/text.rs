@@ -1,8 +1,9 @@
 //! Reads text files in the encodings that editors and shells produce. Errors never quote the content, which may be
 //! secret.
 
-use encoding_rs::UTF_8;
+use encoding_rs::{Encoding, UTF_8};
 use std::borrow::Cow;
+use std::io::{BufRead, Cursor};
 use std::path::Path;
 use std::{fs, io};
 
@@ -30,6 +31,24 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
 /// Like [`decode`], but replaces what is malformed by U+FFFD. It is for text that is only searched.
 pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
     UTF_8.decode(bytes).0
+}
+
+/// Returns a stream without its byte order mark. UTF-16 is read to its end and [decoded](decode), and all other bytes
+/// pass as they are.
+///
+/// # Errors
+/// If the stream cannot be read or decoded.
+pub fn without_mark<'a>(mut input: impl BufRead + 'a) -> io::Result<Box<dyn BufRead + 'a>> {
+    match Encoding::for_bom(input.fill_buf()?) {
+        Some((encoding, length)) if encoding == UTF_8 => input.consume(length),
+        Some(_) => {
+            let mut bytes = Vec::new();
+            input.read_to_end(&mut bytes)?;
+            return Ok(Box::new(Cursor::new(decode(&bytes)?)));
+        }
+        None => {}
+    }
+    Ok(Box::new(input))
 }
 
 /// Reads a file and [decodes](decode) it.

@@ -87,23 +87,13 @@ fn add_to_total(total: &mut Appended, batch: Appended) {
 
 /// Sends each line without its LF or CRLF. A byte order mark is dropped, and UTF-16 with one is converted.
 fn read_lines(sender: &mpsc::Sender<Line>) -> anyhow::Result<()> {
-    let mut input: Box<dyn BufRead> = Box::new(io::BufReader::new(output::stdin()));
-    match input.fill_buf()? {
-        [] => return Ok(()),
-        [0xef, 0xbb, 0xbf, ..] => input.consume(3),
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
-            let mut bytes = Vec::new();
-            input.read_to_end(&mut bytes)?;
-            // UTF-16 text has a zero byte in every line ending, so input without one is binary data.
-            if bytes.contains(&0) {
-                let text = longshore_input::decode(&bytes)
-                    .map_err(|error| CliError::usage(format!("cannot read standard input: {error}")))?;
-                bytes = text.into_bytes();
-            }
-            input = Box::new(io::Cursor::new(bytes));
-        }
-        _ => {}
+    let mut stdin = io::BufReader::new(output::stdin());
+    // A terminal would wait for a second end of input.
+    if stdin.fill_buf()?.is_empty() {
+        return Ok(());
     }
+    let mut input = longshore_input::without_mark(stdin)
+        .map_err(|error| CliError::usage(format!("cannot read standard input: {error}")))?;
     for number in 1_u64.. {
         let mut line = Vec::new();
         if input.by_ref().take(MAX_BATCH_BYTES as u64 + 2).read_until(b'\n', &mut line)? == 0 {
