@@ -7,6 +7,7 @@
 mod argument;
 mod text;
 mod units;
+pub mod yaml;
 
 pub use argument::{check_integers, parse_argument};
 pub use text::{decode, decode_lossy, read_certificates, read_pem, read_text, trim, without_mark};
