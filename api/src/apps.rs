@@ -233,6 +233,9 @@ responses! {
         /// The template of each worker's directory in the app, whose files replace the app's own.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub site_dir: Option<String>,
+        /// Whether a worker without its site directory runs the plain app.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub site_dir_optional: bool,
         /// The name and the digest of each image that `pack_images` has packed, by service.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         pub packed_images: BTreeMap<String, String>,

@@ -283,6 +283,8 @@ enums! {
         DuplicateName,
         /// A restore may have undone revocations of credentials, tokens or secrets. Listed until it is dismissed.
         AccessRestored,
+        /// An adoption leaves data that gets stale, or an image that a spare could not pull. Listed until it is dismissed.
+        AdoptionLeftovers,
         /// A scheduled flow has had no successful run for longer than its `schedule.overdue`.
         RunOverdue,
         /// A machine that is no longer a node keeps trying to connect, and may still run its tasks.

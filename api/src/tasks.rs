@@ -2,7 +2,7 @@
 
 mod differences;
 
-pub use differences::{ComposeEdit, Differences, MountedFile};
+pub use differences::{ComposeEdit, Differences, MountedFile, SiteVariable};
 
 use crate::apps::VersionSource;
 use crate::nodes::NodeState;

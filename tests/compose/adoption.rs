@@ -1,9 +1,11 @@
 //! Taking over a project that was started by hand, and starting beside one.
 
+mod attributes;
 mod import;
 mod keys;
 mod neighbours;
 mod oracle;
+mod variables;
 mod waves;
 
 use crate::harness::compose::{Fleet, assert_applied};

@@ -42,7 +42,7 @@ fn a_site_gets_its_own_files_and_its_change_restarts_nothing_at_the_others() {
     let _kiel = fleet.join("kiel", "site=kiel");
     fleet.engine.shell("docker commit -c 'ENV MODEL=old' $(docker create box:1 sh) old:1");
     let app = format!(
-        "plain = ['conf/key']\n{APP}pack_images = true\npermissions.'conf/key' = {{ mode = '400', owner = '7' }}\n"
+        "plain = ['conf/key']\n{APP}site_dir_optional = true\npack_images = true\npermissions.'conf/key' = {{ mode = '400', owner = '7' }}\n"
     );
     let files = [
         ("app.toml", app.as_str()),
@@ -67,7 +67,11 @@ fn a_site_gets_its_own_files_and_its_change_restarts_nothing_at_the_others() {
         ["7 old till lefthigh 400:7 1", "19 till leftlow 1"]
     );
 
-    let plan = ["restarts 1 task: worker-1\n", "changes the files of sites/ulm\n", "leaves 1 task untouched"];
+    let plan = [
+        "restarts the changed services of 1 task: worker-1\n",
+        "changes the files of sites/ulm\n",
+        "leaves 1 task untouched",
+    ];
     assert_applied(fleet.apply(&[("sites/ulm/.env", "VAT=5"), ("sites/ulm/prices/list", "new")], &[]), true, &plan);
     assert_eq!(fleet.exec_at("ulm", "echo $VAT $(cat /prices/list)"), "5 new");
     let rollback = fleet.cli.text(&["flow", "rollback", "stack", "--dry-run"]);
@@ -106,6 +110,37 @@ fn a_site_gets_its_own_files_and_its_change_restarts_nothing_at_the_others() {
 }
 
 #[test]
+fn without_its_directory_a_running_site_keeps_its_values_and_a_new_one_waits() {
+    let Some(fleet) = Fleet::start() else { return };
+    fleet.wait_node("worker-1", "ready");
+    fleet.cli.text(&["node", "label", "worker-1", "site=ulm"]);
+    let project = PROJECT.replace("environment: {VAT: \"${VAT}\"}", "env_file: .env");
+    let dotenv = "VAT=19\nLINE=vat-${VAT}\nSITE=sample\nCOMPOSE_IGNORE_ORPHANS=true";
+    let files =
+        [("app.toml", APP), ("compose.yaml", &project), (".env", dotenv), ("sites/ulm/site.env", "\u{feff}VAT=7\r\n")];
+    assert_applied(fleet.apply(&files, &[]), true, &[]);
+    let read = "echo $VAT $LINE $SITE";
+    assert_eq!(fleet.exec_at("ulm", read), "7 vat-7 ulm");
+
+    let process = fleet.process("web");
+    let mistyped = fleet.cli.run(&["node", "label", "worker-1", "site=uml", "--wait"]);
+    assert!(
+        !mistyped.status.success() && stderr(&mistyped).contains("has no site directory sites/uml"),
+        "{mistyped:?}"
+    );
+    let _gera = fleet.join("gera", "site=gera");
+    wait_task(&fleet.cli, "stack", "gera", |task| {
+        task["reason"].to_string().contains("has no site directory sites/gera")
+    });
+    assert_eq!(fleet.process("web"), process);
+
+    fleet.cli.text(&["node", "label", "worker-1", "site=ulm", "--wait"]);
+    assert_applied(fleet.apply(&[("sites/gera/site.env", "VAT=5")], &[]), true, &[]);
+    assert_eq!([fleet.exec_at("ulm", read), fleet.exec_at("gera", read)], ["7 vat-7 ulm", "5 vat-5 gera"]);
+    fleet.cli.text(&["flow", "stop", "stack", "--wait"]);
+}
+
+#[test]
 fn a_sites_change_concerns_neither_another_flow_nor_a_canary_elsewhere() {
     let Some(fleet) = Fleet::start() else { return };
     fleet.wait_node("worker-1", "ready");
@@ -113,6 +148,7 @@ fn a_sites_change_concerns_neither_another_flow_nor_a_canary_elsewhere() {
     let _kiel = fleet.join("kiel", "site=kiel");
     let app = format!("{APP}[flows.backup]\nruntime = 'exec'\nentry = ['/bin/sleep', '900']\n");
     fleet.write("stack", &[("app.toml", &app), ("compose.yaml", PROJECT), (".env", "VAT=19")]);
+    fleet.write("stack", &[("sites/ulm/site.env", ""), ("sites/kiel/site.env", "")]);
     let flows = "[flows.stack]\napp = './stack'\nflow = 'main'\nrollout = { min_ready = '1s', canary = 'site=kiel' }\n\
         [flows.backup]\napp = './stack'\nflow = 'backup'\n";
     let file = fleet.write(".", &[("fleet.toml", flows)]).join("fleet.toml");
@@ -199,6 +235,59 @@ fn packing_names_the_file_and_line_of_a_sites_mistake() {
     assert_applied(pack(&many), true, &["only each site's worker checks"]);
     many[77].1 += "    build: .\n";
     assert_applied(pack(&many), false, &["sites/s77/compose.site.yaml:4: "]);
+}
+
+#[test]
+fn packing_refuses_the_settings_of_a_site_that_compose_would_ignore() {
+    if or_skip(Compose::find()).is_none() {
+        return;
+    }
+    let with = |files: &[(&str, &str)]| {
+        pack(&Vec::from_iter(files.iter().map(|(path, it)| (path.to_string(), it.to_string()))))
+    };
+    assert_applied(with(&[("sites/ulm/site.env", "SITE=a")]), false, &["`env.SITE` in app.toml takes precedence"]);
+    assert_applied(with(&[("sites/ulm/site.env", "VTA=7")]), true, &["did you mean VAT?"]);
+    let listed = ("compose.yaml", "services: {web: {image: box, environment: [DEBUG=1]}}");
+    let reset = ("sites/ulm/compose.site.yaml", "services:\n  web:\n    environment:\n      DEBUG: !reset null\n");
+    assert_applied(with(&[listed, reset]), false, &["compose.site.yaml:4", "use `DEBUG: null`"]);
+
+    let app = format!("{APP}compose = ['deploy/compose.yaml']\n");
+    let project = ("deploy/compose.yaml", "services: {web: {image: box, hostname: '${NAME:?}'}}");
+    let in_deploy = |files: &[(&str, &str)]| {
+        with(&[&[("app.toml", &*app), project, ("sites/ulm/site.env", "NAME=a")], files].concat())
+    };
+    assert_applied(in_deploy(&[]), true, &[]);
+    assert_applied(in_deploy(&[("sites/ulm/.env", "VAT=7")]), false, &["Compose reads deploy/.env"]);
+    let mount = ("sites/ulm/compose.site.yaml", "services: {web: {volumes: [./till.ini:/till.ini:ro]}}");
+    assert_applied(in_deploy(&[mount, ("sites/ulm/till.ini", "left")]), false, &["write '../till.ini'"]);
+}
+
+#[test]
+fn packing_refuses_what_would_exhaust_its_stack_or_its_memory() {
+    if or_skip(Compose::find()).is_none() {
+        return;
+    }
+    let aliases: String =
+        (1..12).map(|it| format!("x-{it}: &a{it} [{}]\n", format!("*a{}, ", it - 1).repeat(9))).collect();
+    let aliases = format!("x-0: &a0 [a]\n{aliases}");
+    let chain = format!("{APP}files.a = 'a.j2'\n");
+    for (files, error) in [
+        (vec![("compose.yaml".to_owned(), format!("{aliases}{PROJECT}"))], "compose.yaml: YAML aliases expand"),
+        (
+            vec![("compose.yaml".into(), format!("include: [b.yaml]\n{PROJECT}")), ("b.yaml".into(), aliases.clone())],
+            "b.yaml: YAML",
+        ),
+        (vec![("sites/ulm/compose.site.yaml".into(), aliases.clone())], "YAML aliases expand"),
+        (vec![(format!("{}a", "d/".repeat(1000)), String::new())], "more than 100 directories deep"),
+        (
+            vec![("app.toml".into(), chain), ("a.j2".into(), format!("{{{{ 1{} }}}}", "+1".repeat(100_000)))],
+            "terms or branches",
+        ),
+    ] {
+        assert_applied(pack(&files), false, &[error]);
+    }
+    // A quadratic search of this line takes minutes.
+    assert_applied(pack(&[("sites/ulm/words".into(), "-p a ".repeat(50_000))]), true, &[]);
 }
 
 #[test]

@@ -228,6 +228,7 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("migration", vec![vec![0, 0, 0, 1, 0xc0]]),
         ("procfs", vec![b"7 (a) S 1 7 7 0 -1 0 9 9 9 9 1 2 18446744073709551615 1".into(), b"RssAnon: 120 kB".into()]),
         ("proxy", proxies()),
+        ("dotenv", vec![b"VAT=${RATE:-19}\nNOTE=\"a $$\\\"\nb\"\n\0VAT='7'".to_vec()]),
         ("site_dir", vec![b"sites/{{ labels.site | default('new') }}/a-{{ node.name }}\nulm".to_vec()]),
         ("selector", selectors.map(|text| text.as_bytes().to_vec()).to_vec()),
         ("session", sessions()),

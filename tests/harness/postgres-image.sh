@@ -13,8 +13,10 @@ cat > bin/entry <<'END'
 [ "$(id -u)" != 0 ] || { chown 999:999 "$PGDATA"; exec start-stop-daemon -S -c 999:999 -x /bin/entry -- postgres; }
 if [ ! -e "$PGDATA/PG_VERSION" ]; then
     initdb -A trust -N --no-locale
-    echo host all all all trust >> "$PGDATA/pg_hba.conf"
+    method=${POSTGRES_PASSWORD:+scram-sha-256}
+    echo host all all all "${method:-trust}" >> "$PGDATA/pg_hba.conf"
     pg_ctl start -o "-h ''"
+    echo "ALTER USER postgres PASSWORD :'password'" | psql -v password="${POSTGRES_PASSWORD:-}"
     for file in /docker-entrypoint-initdb.d/*.sql; do [ ! -e "$file" ] || psql -v ON_ERROR_STOP=1 -f "$file"; done
     pg_ctl stop
 fi

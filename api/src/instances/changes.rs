@@ -14,6 +14,9 @@ responses! {
         pub to_version: u32,
         /// The names of the workers whose task restarts, sorted.
         pub restart: Vec<String>,
+        /// Whether the tasks are Compose projects, in which only the services that change restart.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub restarts_only_changed_services: bool,
         /// The names of the workers whose task restarts if its templates use a label that changes, sorted.
         #[serde(default)]
         pub may_restart: Vec<String>,

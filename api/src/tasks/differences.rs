@@ -1,5 +1,7 @@
 //! How a hand-run Compose project differs from the app that would adopt it.
 
+use std::collections::BTreeMap;
+
 responses! {
     /// What a site directory must have for a task's app to equal the hand-run project on its worker. All of it comes from
     /// the worker, except `has_own_credential`.
@@ -8,7 +10,10 @@ responses! {
         pub project: Option<String>,
         /// Whether that is because the task has adopted its project already.
         pub has_adopted: bool,
-        /// The keys of the site's Compose file.
+        /// The variables with which the project was interpolated, as far as they are known.
+        #[serde(default)]
+        pub variables: BTreeMap<String, SiteVariable>,
+        /// The keys of the site's Compose file, for what the variables do not explain.
         pub edits: Vec<ComposeEdit>,
         /// The mounted files that differ.
         pub files: Vec<MountedFile>,
@@ -16,6 +21,16 @@ responses! {
         pub left: Vec<String>,
         /// Whether the worker can get a secret's value for its site.
         pub has_own_credential: bool,
+    }
+
+    /// A variable of a hand-run project.
+    pub struct SiteVariable {
+        /// Its value in that project.
+        pub value: String,
+        /// Whether the app would give it another value, or none.
+        pub differs: bool,
+        /// Whether the flow's `env` gives it this value already.
+        pub is_set_by_flow: bool,
     }
 
     /// One key of a site's Compose file.

@@ -116,7 +116,11 @@ pub fn apply<'a>(
         }
         if args.dry_run {
             for instance in &plan.existing {
-                warnings::print_failed_changes(instance);
+                // What has failed says nothing about another version.
+                let changes = plan.report.changes.iter().filter(|change| change.name == instance.instance);
+                if changes.filter_map(|change| change.plan.as_ref()).all(|it| it.from_version == it.to_version) {
+                    warnings::print_failed_changes(instance);
+                }
                 warnings::print_outdated_secrets(instance);
             }
             output::message("dry run: nothing was changed");
@@ -226,6 +230,7 @@ async fn wait_for_instances(
                 let timeout = time_for_verdicts(remote, apps, &instance, waves);
                 result = wait_for_tasks(client, &mut instance, since_change, timeout).await;
             } else if result.is_ok() {
+                warnings::print_task_notes(&instance);
                 result = check_prepared(&instance);
             }
         }

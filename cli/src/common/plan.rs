@@ -43,8 +43,9 @@ pub(crate) fn print_warnings(plan: &InstancePlan) {
 
 fn describe_effects(plan: &InstancePlan) -> Vec<String> {
     let mut effects = Vec::new();
+    let restarts = if plan.restarts_only_changed_services { "restarts the changed services of" } else { "restarts" };
     for (verb, workers) in
-        [("restarts", &plan.restart), ("ends", &plan.end), ("starts", &plan.start), ("freezes", &plan.frozen)]
+        [(restarts, &plan.restart), ("ends", &plan.end), ("starts", &plan.start), ("freezes", &plan.frozen)]
     {
         if !workers.is_empty() {
             effects.push(format!("{verb} {}: {}", format_count(workers.len(), "task"), format_names(workers)));
@@ -101,7 +102,7 @@ pub(crate) fn describe_delays(planned: &Instance, request: &StartRollout) -> Vec
     if planned.plan.as_ref().is_some_and(|plan| !can_be_delayed(plan)) {
         return Vec::new();
     }
-    let uses_window = !request.now && rollout.kind != Some(RolloutKind::Rollback);
+    let uses_window = (!request.now || rollout.canary.is_some()) && rollout.kind != Some(RolloutKind::Rollback);
     let mut delays = Vec::new();
     if let Some(canary) = &rollout.canary {
         let canary = display_text(canary);

@@ -71,7 +71,7 @@ const planList = (plan, settings = []) => definitionList([
   ["Version", transition(plan.from_version, plan.to_version)],
   ...settings,
   ["Secrets", secretChanges(plan)],
-  ["Restarts", workerList(plan.restart) || "no task"],
+  [plan.restarts_only_changed_services ? "Restarts changed services on" : "Restarts", workerList(plan.restart) || "no task"],
   ["Ends", workerList(plan.end)],
   ["Starts", workerList(plan.start)],
   ["Keeps running", plan.unchanged > 0 && formatCount(plan.unchanged, "task")],

@@ -2,7 +2,7 @@
 
 use crate::app_toml::{self, APP_TOML};
 use crate::pack::{PackOptions, app_name, read_app_toml};
-use crate::site::SITE_FILE;
+use crate::site::{SITE_ENV, SITE_FILE};
 use crate::{ArchiveError, compose};
 use longshore_wire::app::Flow;
 use std::collections::BTreeMap;
@@ -39,6 +39,6 @@ impl AppDir {
     pub fn is_definition(&self, flow: &str, path: &str) -> bool {
         let named = self.flows.get(flow).map_or(&[][..], |flow| &flow.settings.compose);
         let is_compose_file = named.iter().cloned().chain(compose::default_files()).any(|file| file == path);
-        is_compose_file || [APP_TOML, SITE_FILE].contains(&path)
+        is_compose_file || [APP_TOML, SITE_FILE, SITE_ENV].contains(&path)
     }
 }

@@ -128,6 +128,7 @@ struct RawFlow {
     /// The template of the name of the hand-run Compose project to take over.
     adopt: Option<Spanned<String>>,
     site_dir: Option<Spanned<String>>,
+    site_dir_optional: Option<Spanned<bool>>,
     pack_images: Option<Spanned<toml::Value>>,
     adopt_accept: Option<Spanned<toml::Value>>,
     #[serde(default)]
@@ -392,7 +393,7 @@ impl Source<'_> {
         self.check_runtime_keys(offset, runtime, &raw)?;
         let (adopt, adopt_accept) = (self.adopt(runtime, &raw)?, self.adopt_accept(&raw)?);
         let permissions = self.permissions(runtime, &raw)?;
-        let site_dir = self.site_dir(runtime, &raw)?;
+        let (site_dir, site_dir_optional) = self.site_dir(runtime, &raw)?.unzip();
         let is_compose = *runtime == Runtime::Compose;
         let defaults = match runtime {
             Runtime::Compose => compose::default_settings(),
@@ -427,6 +428,7 @@ impl Source<'_> {
             adopt,
             adopt_accept,
             site_dir,
+            site_dir_optional,
             packed_images: BTreeMap::new(),
             pulls: BTreeMap::new(),
             permissions,

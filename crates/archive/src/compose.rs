@@ -1,5 +1,7 @@
-//! Runs Docker Compose, for packing and for workers. Longshore parses no YAML: it reads the model that
+//! Runs Docker Compose, for packing and for workers. Longshore does not evaluate its files: it reads the model that
 //! `compose config` prints as JSON.
+
+pub mod attributes;
 
 use crate::site::SITE_FILE;
 use longshore_wire::app::FileEntry;
@@ -201,6 +203,21 @@ pub(crate) fn explicit_files(dir: &Path, named: &[String]) -> Vec<String> {
     }
     let first = |names: [&str; 4]| names.into_iter().find(|name| dir.join(name).is_file()).map(str::to_owned);
     first(DEFAULT_FILES).into_iter().chain(first(DEFAULT_OVERRIDE_FILES)).collect()
+}
+
+/// Returns the directory of the first file, relative to the app. Compose reads `.env` there, and resolves paths from there.
+pub fn project_dir(files: &[String]) -> &Path {
+    files.first().and_then(|file| Path::new(file).parent()).unwrap_or(Path::new(""))
+}
+
+/// Iterates over a service's `environment` or `labels`, which are still a list in a model that is not interpolated.
+pub fn pairs(list_or_map: &Value) -> impl Iterator<Item = (&str, Option<&str>)> {
+    let listed = items(list_or_map).iter().filter_map(Value::as_str);
+    let listed = listed.map(|item| item.split_once('=').map_or((item, None), |(name, value)| (name, Some(value))));
+    // A number or a boolean has no variables, which is all that the callers look for.
+    listed.chain(
+        entries(list_or_map).map(|(name, it)| (name.as_str(), (!it.is_null()).then(|| it.as_str().unwrap_or("")))),
+    )
 }
 
 /// Returns the Compose files of a site's view of the app, for [`Config::args`]. Blocks.

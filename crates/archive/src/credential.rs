@@ -1,6 +1,7 @@
 //! Guesses whether a value is a password or a key. A wrong yes costs a secret or a line in `app.toml`, and a wrong no puts a
 //! password into git, so the guess leans to yes.
 
+use std::collections::HashSet;
 use std::path::Path;
 
 /// A name that contains one of these is that of a credential.
@@ -67,6 +68,9 @@ const KEY_FILE_ENDINGS: [&str; 18] = [
 ];
 /// These mark a `.env` file as a sample.
 const SAMPLE_ENDINGS: [&str; 4] = [".example", ".sample", ".template", ".dist"];
+/// How many words apart a program and its password, or a name and its value, are still related. Without a limit, the
+/// search would be quadratic in the length of a line.
+const MAX_WORD_DISTANCE: usize = 32;
 /// Generated keys are at least this long.
 const MIN_RANDOM_CHARS: usize = 16;
 
@@ -86,7 +90,8 @@ pub fn is_credential_name(name: &str) -> bool {
 
 /// Whether a word of a command is a password, by the words before it.
 pub fn is_credential_argument(earlier: &[&str], word: &str) -> bool {
-    let runs = |programs: &[&str]| earlier.iter().any(|it| programs.iter().any(|program| it.contains(program)));
+    let nearby = || earlier.iter().rev().take(MAX_WORD_DISTANCE);
+    let runs = |programs: &[&str]| nearby().any(|it| programs.iter().any(|program| it.contains(program)));
     let is_password = match earlier.last().copied().unwrap_or_default() {
         _ if word.starts_with("-p") => word.len() > 2 && runs(&["mysql", "mariadb"]),
         "-a" => runs(&["redis", "valkey"]),
@@ -132,7 +137,8 @@ pub struct Finding<'a> {
 
 /// Searches a file of a site directory that is not empty. `text` is its [`readable_text`].
 pub fn find_in_site_file<'a>(path: &str, text: &'a str) -> Vec<Finding<'a>> {
-    if text.contains("CERTIFICATE-----") && !text.contains("PRIVATE KEY") {
+    let has_private_key = text.contains("PRIVATE KEY");
+    if text.contains("CERTIFICATE-----") && !has_private_key {
         return Vec::new();
     }
     let file_name = path.rsplit('/').next().unwrap_or(path);
@@ -150,7 +156,7 @@ pub fn find_in_site_file<'a>(path: &str, text: &'a str) -> Vec<Finding<'a>> {
     for (index, line) in lines {
         let is_value = (is_key || is_bare_value) && !line.trim().is_empty() && !line.starts_with('#');
         if is_value || line_has_credential(line) {
-            let key = key_of(line).filter(|_| !is_value && !text.contains("PRIVATE KEY"));
+            let key = key_of(line).filter(|_| !is_value && !has_private_key);
             found.push(Finding { name: key.unwrap_or(path).to_owned(), number: index + 1, line });
         }
     }
@@ -174,14 +180,15 @@ fn line_has_credential(line: &str) -> bool {
     let words = Vec::from_iter(line.split(is_separator).filter(|word| !word.is_empty()));
     // As in `password = x`, `"password": "x"`, `--password x`, `requirepass x` and `<password>x`.
     let is_comment = line.trim_start().starts_with('#');
+    let tags = HashSet::<&str>::from_iter(line.split('<').skip(1).filter_map(|rest| Some(rest.split_once('>')?.0)));
     let is_named = |index: usize| {
         let (name, rest) = words[index].split_once(['=', ':']).unwrap_or((words[index], ""));
-        let mut following = [rest].into_iter().chain(words[index + 1..].iter().map(|it| it.trim_matches(['=', ':'])));
+        let later = words[index + 1..].iter().take(MAX_WORD_DISTANCE).map(|it| it.trim_matches(['=', ':']));
+        let mut following = [rest].into_iter().chain(later);
         let is_assigned =
             words[index].contains(['=', ':']) || words.get(index + 1).is_some_and(|it| it.starts_with(['=', ':']));
         let is_announced = ANNOUNCING_ENDINGS.iter().any(|ending| name.to_lowercase().ends_with(ending));
-        let is_key =
-            is_assigned || (!is_comment && (is_announced || index == 0 || line.contains(&format!("<{name}>"))));
+        let is_key = is_assigned || (!is_comment && (is_announced || index == 0 || tags.contains(name)));
         is_key && is_credential_name(name) && following.find(|it| !it.is_empty()).is_some_and(is_literal)
     };
     let is_argument = |index: usize| !is_comment && is_credential_argument(&words[..index], words[index]);

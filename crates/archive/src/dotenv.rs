@@ -1,36 +1,135 @@
-//! Looks into the `.env` of a Compose project. Only Compose evaluates it, and takes its bytes in any encoding.
+//! The `.env` of a Compose project, as a list of statements. Only Compose evaluates them, and takes their bytes in any
+//! encoding.
 
+use crate::interpolation::variables_in;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
+pub(crate) const DOTENV_FILE: &str = ".env";
+
 /// It may hold passwords, and so lacks `Debug`.
-#[derive(Default)]
-pub struct Dotenv(Vec<u8>);
+#[derive(Default, Clone, PartialEq, Eq)]
+pub struct Dotenv(pub Vec<u8>);
+
+/// A definition, a comment or an empty line. Only a quoted value has more than one line.
+struct Statement<'a> {
+    /// Without the final line feed.
+    text: &'a [u8],
+    name: Option<&'a str>,
+    /// The part of `text` in which Compose replaces variables.
+    interpolated: &'a [u8],
+}
 
 impl Dotenv {
     /// Reads the file in this directory, if there is one. Blocks.
     pub fn read(dir: &Path) -> Option<Self> {
-        fs::read(dir.join(".env")).ok().map(Self)
+        fs::read(dir.join(DOTENV_FILE)).ok().map(Self)
     }
 
-    /// Iterates over its lines, without their line feeds.
+    /// Iterates over its statements, without their final line feeds.
     pub fn lines(&self) -> impl Iterator<Item = &[u8]> {
-        // Compose skips this mark, and decodes nothing.
-        let content = self.0.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&self.0);
-        content.split_inclusive(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\n").unwrap_or(line))
+        self.statements().map(|statement| statement.text)
     }
 
-    /// Decodes it as UTF-8, or else as Latin-1, which has a character for each byte, so that no change goes unnoticed.
+    /// Returns a text that differs for different bytes, so that no change goes unnoticed.
     pub fn text(&self) -> String {
-        String::from_utf8(self.0.clone()).unwrap_or_else(|_| self.0.iter().copied().map(char::from).collect())
+        let chunks = self.0.utf8_chunks();
+        chunks.flat_map(|chunk| chunk.valid().chars().chain(chunk.invalid().iter().copied().map(char::from))).collect()
     }
 
-    /// Whether a line sets this variable.
+    /// Iterates over the variables that it defines.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.statements().filter_map(|statement| statement.name)
+    }
+
     pub fn defines(&self, variable: &str) -> bool {
-        self.lines().map(String::from_utf8_lossy).any(|line| {
-            let head = line.split(['=', ':']).next().unwrap_or_default();
-            !head.contains('#') && head.split_whitespace().last() == Some(variable)
+        self.names().any(|name| name == variable)
+    }
+
+    /// Returns the variables that the definitions of each variable read.
+    pub fn inputs(&self) -> BTreeMap<&str, BTreeSet<String>> {
+        let mut inputs = BTreeMap::<_, BTreeSet<_>>::new();
+        for statement in self.statements() {
+            if let Some(name) = statement.name {
+                inputs.entry(name).or_default().extend(statement.inputs());
+            }
+        }
+        inputs
+    }
+
+    /// Returns this file followed by the definitions of `site`, and by ones that take `inherited` from Compose's
+    /// environment. So a service with `env_file: .env` gets the values that interpolation uses.
+    ///
+    /// A site's definition that reads no variable of either file takes the place of the app's instead. The values that the
+    /// app derives from that variable then follow the site.
+    pub fn merge<'a>(&self, site: &Self, inherited: impl IntoIterator<Item = &'a str>) -> Self {
+        let of_app = BTreeSet::from_iter(self.names());
+        let defined = &of_app | &BTreeSet::from_iter(site.names());
+        let mut in_place = BTreeMap::new();
+        for (name, statement) in site.statements().filter_map(|it| Some((it.name?, it))) {
+            if of_app.contains(name) && statement.inputs().iter().all(|input| !defined.contains(input.as_str())) {
+                in_place.insert(name, statement.text);
+            } else {
+                in_place.remove(name);
+            }
+        }
+        let replaced = |it: &Statement| it.name.and_then(|name| in_place.get(name)).copied();
+        let appended = site.statements().filter(|it| it.name.is_some() && replaced(it).is_none());
+        let mut lines = Vec::from_iter(appended.map(|it| it.text.to_vec()));
+        lines.extend(inherited.into_iter().map(|name| format!("{name}=${{{name}}}").into_bytes()));
+        if lines.is_empty() && in_place.is_empty() {
+            return self.clone();
+        }
+        let own = self.statements().map(|it| replaced(&it).unwrap_or(it.text));
+        Self(own.chain(lines.iter().map(Vec::as_slice)).flat_map(|line| [line, b"\n"]).flatten().copied().collect())
+    }
+
+    /// Returns a value as a definition writes it. Each `$` of `escaped` is doubled, unless it begins a variable.
+    pub fn quote(escaped: &str) -> String {
+        if escaped.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.,:/@+%".contains(&byte)) {
+            return escaped.to_owned();
+        }
+        let escapes = [('\\', r"\\"), ('"', "\\\""), ('\n', r"\n"), ('\r', r"\r")];
+        format!("\"{}\"", escapes.iter().fold(escaped.to_owned(), |text, (from, to)| text.replace(*from, to)))
+    }
+
+    fn statements(&self) -> impl Iterator<Item = Statement<'_>> {
+        // Compose skips this mark, and decodes nothing.
+        let mut rest = self.0.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&self.0);
+        std::iter::from_fn(move || {
+            let statement = (!rest.is_empty()).then(|| Statement::parse(rest))?;
+            rest = rest.get(statement.text.len() + 1..).unwrap_or_default();
+            Some(statement)
         })
+    }
+}
+
+impl<'a> Statement<'a> {
+    /// Parses the statement at the start of `bytes`.
+    fn parse(bytes: &'a [u8]) -> Self {
+        let end_of_line = |from: usize| from + bytes[from..].iter().take_while(|byte| **byte != b'\n').count();
+        let line = &bytes[..end_of_line(0)];
+        let head = line.split(|byte| matches!(byte, b'=' | b':')).next().unwrap_or_default();
+        let name = str::from_utf8(head).ok().filter(|head| !head.contains('#'));
+        let name = name.and_then(|head| head.split_whitespace().last());
+        let value = line.get(head.len() + 1..).filter(|_| name.is_some()).unwrap_or_default().trim_ascii_start();
+        let Some(quote @ (b'"' | b'\'')) = value.first() else { return Self { text: line, name, interpolated: value } };
+        let start = line.len() - value.len() + 1;
+        let mut end = start;
+        while bytes.get(end).is_some_and(|byte| byte != quote) {
+            end += if bytes[end] == b'\\' { 2 } else { 1 };
+        }
+        let end = end.min(bytes.len());
+        Self {
+            text: &bytes[..end_of_line(end)],
+            name,
+            interpolated: if *quote == b'"' { &bytes[start..end] } else { b"" },
+        }
+    }
+
+    fn inputs(&self) -> Vec<String> {
+        variables_in(&String::from_utf8_lossy(self.interpolated)).map(str::to_owned).collect()
     }
 }
 
@@ -38,15 +137,33 @@ impl Dotenv {
 mod tests {
     use super::*;
 
+    fn merge(app: &str, site: &str, inherited: &[&str]) -> String {
+        Dotenv(app.into()).merge(&Dotenv(site.into()), inherited.iter().copied()).text()
+    }
+
     #[test]
     fn a_file_sets_the_same_variables_in_utf_8_and_in_latin_1() {
-        let dir = tempfile::tempdir().unwrap();
         let latin_1 = b"export CITY = M\xfcnchen\n# VAT=7\nCOMPOSE_FILE: a\n";
         for content in ["\u{feff}export CITY = München\n# VAT=7\nCOMPOSE_FILE: a\n".as_bytes(), latin_1] {
-            fs::write(dir.path().join(".env"), content).unwrap();
-            let dotenv = Dotenv::read(dir.path()).unwrap_or_default();
-            assert_eq!(["CITY", "VAT", "COMPOSE_FILE"].map(|name| dotenv.defines(name)), [true, false, true]);
+            let dotenv = Dotenv(content.to_vec());
+            assert_eq!(Vec::from_iter(dotenv.names()), ["CITY", "COMPOSE_FILE"]);
             assert!(dotenv.text().contains("München") && dotenv.lines().count() == 3);
         }
+    }
+
+    #[test]
+    fn what_the_app_derives_from_a_variable_follows_the_site() {
+        let app = "VAT=19\nNOTE=\"a \\\"\nVAT=0\"\nLINE=vat ${VAT}\nFLAGS=-a";
+        let site = "# Ulm\r\nFLAGS=${FLAGS} -b\r\nVAT='7$'\r\nNEW=1";
+        let expected =
+            "VAT='7$'\r\nNOTE=\"a \\\"\nVAT=0\"\nLINE=vat ${VAT}\nFLAGS=-a\nFLAGS=${FLAGS} -b\r\nNEW=1\nKEY=${KEY}\n";
+        assert_eq!(merge(app, site, &["KEY"]), expected);
+        assert_eq!(merge("KEY=sample\n", "KEY=${SECRET:?no value}", &[]), "KEY=${SECRET:?no value}\n");
+        assert_eq!(merge(app, "# nothing\n", &[]), app);
+    }
+
+    #[test]
+    fn a_value_is_quoted_only_if_it_must_be() {
+        assert_eq!(["7", "", "a #b", "\"\\\n$$"].map(Dotenv::quote), ["7", "", "\"a #b\"", r#""\"\\\n$$""#]);
     }
 }

@@ -21,6 +21,7 @@ mod dotenv;
 mod error;
 pub mod image;
 mod input;
+pub mod interpolation;
 pub mod layout;
 mod link;
 mod manifest;

@@ -1,13 +1,15 @@
 //! Site directories: the files with which one site replaces the app's own.
 //!
 //! A site's *view* is the app as that site sees it. It has the site's files in place of the app's, and lacks the other
-//! sites' directories and the images. All functions that access the disk block.
+//! sites' directories and the images. Its `.env` includes the site's `site.env`. All functions that access the disk block.
 
 use crate::compose::IMAGES_DIR;
-use crate::manifest::{index_digest, is_empty_marker};
-use crate::{ArchiveError, link, path};
+use crate::dotenv::DOTENV_FILE;
+use crate::manifest::{entry, index_digest, is_empty_marker};
+use crate::{ArchiveError, Dotenv, link, path};
 use longshore_util::atomic_file;
 use longshore_wire::app::{FileEntry, MANIFEST_NAME, Manifest};
+use longshore_wire::settings::TaskSettings;
 use longshore_wire::site_dir::{SiteDigests, SiteDir};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -15,10 +17,12 @@ use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::ops::Bound;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The Compose file of a site directory. It is merged after the app's.
 pub const SITE_FILE: &str = "compose.site.yaml";
+/// The variables of a site directory. They are read after the app's `.env`.
+pub const SITE_ENV: &str = "site.env";
 /// Every version stores the hash of each site, so it is short.
 const DIGEST_DIGITS: usize = 16;
 
@@ -123,28 +127,102 @@ pub fn list_files(app: &Path) -> io::Result<Vec<FileEntry>> {
     Ok(serde_json::from_slice::<FileList>(&fs::read(app.join(MANIFEST_NAME))?)?.files)
 }
 
+/// The `.env` of a project in a view.
+pub struct ProjectEnv {
+    /// Relative to the app.
+    pub path: PathBuf,
+    pub content: Dotenv,
+}
+
+impl ProjectEnv {
+    /// Reads the app's `.env`, or the one with which the site `dir` replaces it. `files` are the flow's Compose files.
+    pub fn read(app: &Path, dir: Option<&str>, files: &[String]) -> Self {
+        let project_dir = crate::compose::project_dir(files);
+        let of_site = dir.and_then(|dir| Dotenv::read(&app.join(dir).join(project_dir)));
+        let content = of_site.or_else(|| Dotenv::read(&app.join(project_dir))).unwrap_or_default();
+        Self { path: project_dir.join(DOTENV_FILE), content }
+    }
+
+    /// Adds the `site.env` of the site `dir`. Returns `None` if the site has none.
+    ///
+    /// # Errors
+    /// Fails if that file cannot be read as text.
+    pub fn of_site(app: &Path, dir: &str, settings: &TaskSettings) -> io::Result<Option<Self>> {
+        if settings.site_dir_optional.is_none() {
+            return Ok(None);
+        }
+        let Some(own) = read_site_env(&app.join(dir))? else { return Ok(None) };
+        let Self { path, content } = Self::read(app, Some(dir), &settings.compose);
+        let inherited = BTreeSet::from_iter(content.names().filter(|name| settings.env.contains_key(*name)));
+        Ok(Some(Self { path, content: content.merge(&own, inherited) }))
+    }
+}
+
+pub(crate) fn read_site_env(dir: &Path) -> io::Result<Option<Dotenv>> {
+    match longshore_input::read_text(dir.join(SITE_ENV)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        text => Ok(Some(Dotenv(text?.into_bytes()))),
+    }
+}
+
 /// Makes `view` the view of the site `dir`, with hard links into a verified archive. This completes a view that a power
 /// cut has interrupted, and writes nothing if the view is intact, so that a task can start on a full disk.
 ///
 /// # Errors
 /// Fails if the archive cannot be read, or the view cannot be written.
-pub fn link_view(archive: &Path, pattern: &SiteDir, dir: &str, view: &Path) -> io::Result<()> {
-    let all = list_files(archive)?;
+pub fn link_view(
+    archive: &Path,
+    (pattern, dir): (&SiteDir, &str),
+    dotenv: Option<ProjectEnv>,
+    view: &Path,
+) -> io::Result<()> {
+    link_files(archive, Sites::new(pattern, &list_files(archive)?).view(dir), dotenv, view)
+}
+
+/// Makes `view` a view of an archive or of another view, with another `.env`.
+///
+/// # Errors
+/// As [`link_view`].
+pub fn link_with_dotenv(app: &Path, dotenv: ProjectEnv, view: &Path) -> io::Result<()> {
+    let all = list_files(app)?;
+    let files = all.iter().filter(|file| !file.path.starts_with(IMAGES_DIR)).map(|file| (file.path.clone(), file));
+    link_files(app, files.collect(), Some(dotenv), view)
+}
+
+fn link_files(
+    source: &Path,
+    mut entries: BTreeMap<String, &FileEntry>,
+    dotenv: Option<ProjectEnv>,
+    view: &Path,
+) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(view)?;
     let mut files = Vec::new();
-    for (path, entry) in Sites::new(pattern, &all).view(dir) {
+    if let Some(ProjectEnv { path, content }) = dotenv {
+        write_file(view, &path, &content.0)?;
+        let file = entry(&path.to_string_lossy(), &content.0);
+        entries.remove(&file.path);
+        files.push(file);
+    }
+    for (path, entry) in entries {
         let target = view.join(&path);
         fs::create_dir_all(target.parent().unwrap_or(view))?;
         if !is_empty_marker(entry) && path != MANIFEST_NAME {
-            link_file(&archive.join(&entry.path), entry, &target)?;
+            link_file(&source.join(&entry.path), entry, &target)?;
         }
         files.push(FileEntry { path, ..entry.clone() });
     }
-    let (list, json) = (view.join(MANIFEST_NAME), serde_json::to_vec(&FileList { files })?);
-    if fs::read(&list).is_ok_and(|stored| stored == json) {
+    files.sort_by(|one, other| one.path.cmp(&other.path));
+    write_file(view, MANIFEST_NAME.as_ref(), &serde_json::to_vec(&FileList { files })?)
+}
+
+/// Writes nothing if the file has this content.
+fn write_file(view: &Path, path: &Path, content: &[u8]) -> io::Result<()> {
+    let target = view.join(path);
+    if fs::read(&target).is_ok_and(|stored| stored == content) {
         return Ok(());
     }
-    atomic_file::replace(&list, &view.join(format!("{}list", crate::TEMP_FILE_PREFIX)), 0o444, &json)
+    fs::create_dir_all(target.parent().unwrap_or(view))?;
+    atomic_file::replace(&target, &view.join(format!("{}file", crate::TEMP_FILE_PREFIX)), 0o444, content)
 }
 
 fn link_file(source: &Path, entry: &FileEntry, target: &Path) -> io::Result<()> {
@@ -172,7 +250,6 @@ fn link_file(source: &Path, entry: &FileEntry, target: &Path) -> io::Result<()> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::manifest::entry;
 
     fn link(path: &str, target: &str) -> FileEntry {
         FileEntry { link: Some(target.to_owned()), ..entry(path, target.as_bytes()) }
@@ -235,7 +312,7 @@ mod tests {
         }
         fs::write(archive.join(MANIFEST_NAME), serde_json::to_vec(&FileList { files }).unwrap()).unwrap();
         for _ in 0..2 {
-            link_view(&archive, &"s/{{ node.name }}".parse().unwrap(), "s/ulm", &view).unwrap();
+            link_view(&archive, (&"s/{{ node.name }}".parse().unwrap(), "s/ulm"), None, &view).unwrap();
             assert_eq!(["a", "b"].map(|name| fs::read_to_string(view.join(name)).unwrap()), ["ulm", "app"]);
             assert_eq!(list_files(&view).unwrap()[0].sha256, entry("a", b"ulm").sha256);
             fs::remove_file(view.join("a")).unwrap();

@@ -7,6 +7,7 @@
 mod check;
 mod coercion;
 mod constants;
+mod depth;
 mod engine;
 mod file_labels;
 mod filters;

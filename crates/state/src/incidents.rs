@@ -5,6 +5,7 @@
 //! covers a later one.
 
 use imbl::OrdMap;
+use longshore_wire::data::MAX_NOTE_BYTES;
 use longshore_wire::{NodeId, StatusMessage};
 use serde::{Deserialize, Serialize};
 
@@ -35,12 +36,19 @@ pub enum IncidentKind {
     RunLost,
     /// A restore may have undone revocations. Named `credentials`, `tokens` or `secrets`.
     AccessRestored,
+    /// An adoption leaves data that gets stale, or an image that a spare could not pull. Named by the instance.
+    AdoptionLeftovers,
 }
 
 impl IncidentKind {
-    /// Whether an incident of this age no longer needs attention. Revived access does not heal with time.
-    pub fn has_expired(self, age_ms: u64) -> bool {
-        self != Self::AccessRestored && age_ms >= INCIDENT_LIFETIME_MS
+    /// Whether an incident of this age no longer needs attention.
+    pub const fn has_expired(self, age_ms: u64) -> bool {
+        !self.is_lasting() && age_ms >= INCIDENT_LIFETIME_MS
+    }
+
+    /// Whether only an operator can put it right.
+    const fn is_lasting(self) -> bool {
+        matches!(self, Self::AccessRestored | Self::AdoptionLeftovers)
     }
 }
 
@@ -56,7 +64,7 @@ pub struct IncidentKey {
 pub struct Incident {
     /// In Unix milliseconds.
     pub time_ms: u64,
-    pub detail: Option<StatusMessage>,
+    pub detail: Option<String>,
     pub is_dismissed: bool,
 }
 
@@ -97,7 +105,10 @@ impl Incidents {
         // A dismissal of the previous incident may be in flight.
         let is_ambiguous = self.get(&key).is_some_and(|previous| previous.time_ms == now_ms);
         let time_ms = now_ms.saturating_add(is_ambiguous.into());
-        self.by_key.insert(key, Incident { time_ms, detail: detail.map(Into::into), is_dismissed: false });
+        let max_bytes =
+            if key.kind == IncidentKind::AdoptionLeftovers { MAX_NOTE_BYTES } else { StatusMessage::MAX_BYTES };
+        let detail = detail.map(|text| longshore_wire::shorten(text, max_bytes));
+        self.by_key.insert(key, Incident { time_ms, detail, is_dismissed: false });
         self.evict(MAX_INCIDENTS, now_ms);
     }
 
@@ -120,7 +131,7 @@ impl Incidents {
         let mut ranked = Vec::from_iter(&all);
         ranked.sort_by_key(|(key, incident)| {
             let is_recent = !key.kind.has_expired(now_ms.saturating_sub(incident.time_ms));
-            (is_recent, !incident.is_dismissed, key.kind == IncidentKind::AccessRestored, incident.time_ms)
+            (is_recent, !incident.is_dismissed, key.kind.is_lasting(), incident.time_ms)
         });
         for (key, _) in &ranked[..ranked.len() - (max - max / 4)] {
             self.by_key.remove(*key);

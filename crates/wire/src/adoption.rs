@@ -4,7 +4,7 @@ use crate::settings::FilePermissions;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A reply names at most this many projects, because a control node holds thousands of replies at once.
 pub const MAX_PROJECTS: usize = 32;
@@ -25,7 +25,7 @@ const OTHER_KEYS: &str = "blkio_config cap_add cap_drop cgroup cgroup_parent con
     dns_search domainname extra_hosts gpus group_add hostname image init ipc logging mac_address mem_limit \
     mem_reservation mem_swappiness memswap_limit network_mode networks oom_kill_disable oom_score_adj pid pids_limit \
     ports privileged profiles read_only restart runtime scale security_opt shm_size stdin_open stop_grace_period \
-    stop_signal storage_opt sysctls tmpfs tty ulimits user userns_mode uts volumes working_dir";
+    stop_signal storage_opt sysctls tmpfs tty ulimits umask user userns_mode uts volumes working_dir";
 
 /// An adoption is a switch from the specification "hand-run".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,6 +66,26 @@ pub struct Import {
     pub files: Vec<MountedFile>,
     /// The differences that no site directory can keep, as entries of `adopt_accept`.
     pub left: BTreeSet<String>,
+    /// The edits and the files are what these variables do not explain. Workers before 0.10.0 send none.
+    #[serde(default)]
+    pub variables: BTreeMap<String, Variable>,
+}
+
+/// The value with which a hand-run project was interpolated.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Variable {
+    pub value: String,
+    /// Whether the app would give the variable another value, or none.
+    pub differs: bool,
+    /// Whether the flow's `env` gives it this value already.
+    pub is_set_by_flow: bool,
+}
+
+/// Whether a site's variable may have this name. The others configure Compose, its engine or Longshore.
+pub fn is_importable_variable(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        && !["COMPOSE_", "DOCKER_", "LONGSHORE_"].iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// One key of a site's Compose file.

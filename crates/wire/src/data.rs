@@ -65,11 +65,14 @@ pub struct DataNote {
     /// Whether it is about an adoption that the run has completed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_of_adoption: bool,
+    /// Whether it names what an adoption leaves behind, or will. Workers before 0.10.0 send none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_leftovers: bool,
 }
 
 impl DataNote {
     pub fn new(text: String) -> Self {
-        Self { text: crate::shorten(text, MAX_NOTE_BYTES), is_loss: false, is_of_adoption: false }
+        Self { text: crate::shorten(text, MAX_NOTE_BYTES), is_loss: false, is_of_adoption: false, has_leftovers: false }
     }
 
     pub fn loss(text: String) -> Self {

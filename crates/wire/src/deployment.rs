@@ -77,6 +77,10 @@ pub struct Deployment {
     /// becomes its last good one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallbacks: Vec<TaskSpec>,
+    /// Whether the labels with which the task runs differ from the desired ones, but select the same secret values. If
+    /// the desired labels fail, the task then takes new values without them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub secrets_fit_previous_labels: bool,
 }
 
 impl From<TaskSpec> for Deployment {
@@ -93,6 +97,7 @@ impl From<TaskSpec> for Deployment {
             trial: None,
             min_ready_ms: None,
             fallbacks: Vec::new(),
+            secrets_fit_previous_labels: false,
             spec,
         }
     }

@@ -74,6 +74,9 @@ pub struct TaskSettings {
     pub site_dir: Option<String>,
     /// Which of the images that workers pull were requested anew. A higher number resolves the tag again.
     pub pulls: crate::image::Pulls,
+    /// With `site_dir`: whether a worker without a directory runs the plain app. It is `None` for an app that was packed
+    /// before 0.10.0, where such a worker does, and `site.env` is an ordinary file.
+    pub site_dir_optional: Option<bool>,
 }
 
 /// The mode and the owner of a mounted file. What is not set keeps its default.
@@ -108,6 +111,11 @@ impl TaskSettings {
     /// Returns the parsed `site_dir`. An archive with an invalid one is refused.
     pub fn site_pattern(&self) -> Option<crate::site_dir::SiteDir> {
         self.site_dir.as_ref()?.parse().ok()
+    }
+
+    /// Whether a task starts only on a worker for which the app has a site directory.
+    pub fn needs_site_dir(&self) -> bool {
+        self.site_dir_optional == Some(false)
     }
 
     /// Iterates over the names of the secrets that hold the login for a registry.
@@ -148,6 +156,7 @@ impl TaskSettings {
             registry_logins,
             site_dir,
             pulls,
+            site_dir_optional,
         } = self;
         level::required([
             (stop_timeout_ms.is_some(), level::TOPICS),
@@ -164,7 +173,7 @@ impl TaskSettings {
             (!adopt_accept.is_empty() || !permissions.is_empty(), level::ADOPTION_WAVES),
             (!packed_images.is_empty(), level::IMAGES),
             (site_dir.is_some(), level::SITE_DIRS),
-            (!pulls.is_empty(), level::SAFE_DEFAULTS),
+            (!pulls.is_empty() || site_dir_optional.is_some(), level::SAFE_DEFAULTS),
             (data_from.is_some(), level::BACKUPS),
             (adopt.is_some() || !registry_logins.is_empty(), level::ADOPTION),
             (schedule.as_ref().is_some_and(|schedule| schedule.overdue_ms.is_some()), level::BACKUPS),
@@ -303,6 +312,8 @@ impl_flat_serde! {
             site_dir: Option<String>,
             #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
             pulls: crate::image::Pulls,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            site_dir_optional: Option<bool>,
         }
     }
 }
@@ -417,6 +428,8 @@ impl_flat_serde! {
         settings {
             #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
             pulls: crate::image::Pulls,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            site_dir_optional: Option<bool>,
         }
     }
 }

@@ -3,6 +3,7 @@
 //! It is a subset of the template language, so that control nodes can evaluate it without a template engine, and so
 //! that it also says which of the app's directories are those of sites (docs/internals/decisions/0057-site-directories.md).
 
+use crate::settings::TaskSettings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
@@ -27,8 +28,15 @@ struct Component {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Input {
-    Label { name: String, default: Option<String> },
+    Label { name: String, default: Option<Fallback> },
     NodeName,
+}
+
+/// What stands in for a missing label.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Fallback {
+    Text(String),
+    Label(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +46,7 @@ pub enum SiteDirError {
     #[error("`site_dir` must be a short relative path inside the app, without '..'")]
     OutsideApp,
     #[error(
-        "each part of `site_dir` may have one {{{{ labels.NAME }}}}, {{{{ labels.NAME | default('TEXT') }}}} or {{{{ node.name }}}}, and no other expression"
+        "each part of `site_dir` may have one {{{{ labels.NAME }}}}, {{{{ labels.NAME | default('TEXT') }}}}, {{{{ labels.NAME | default(labels.OTHER) }}}} or {{{{ node.name }}}}, and no other expression"
     )]
     Expression,
     #[error("`site_dir` needs a value for the label '{0}'; set it with `longshore node label`")]
@@ -59,7 +67,13 @@ impl SiteDir {
                 None => "",
                 Some(Input::NodeName) => worker,
                 Some(Input::Label { name, default }) => {
-                    label(name).or(default.as_deref()).ok_or_else(|| SiteDirError::MissingLabel(name.clone()))?
+                    let missing = |name: &String| SiteDirError::MissingLabel(name.clone());
+                    match (label(name), default) {
+                        (Some(value), _) => value,
+                        (None, Some(Fallback::Text(text))) => text,
+                        (None, Some(Fallback::Label(other))) => label(other).ok_or_else(|| missing(other))?,
+                        (None, None) => return Err(missing(name)),
+                    }
                 }
             };
             let name = format!("{prefix}{value}{suffix}");
@@ -91,10 +105,16 @@ impl SiteDir {
         self.components.len()
     }
 
-    /// Iterates over the names of the labels that it reads.
+    /// Iterates over the names of the labels that it may read.
     pub fn labels(&self) -> impl Iterator<Item = &str> {
+        self.label_choices().flat_map(|(name, other)| [Some(name), other]).flatten()
+    }
+
+    /// Iterates over the label of each expression, with the one that stands in for it.
+    pub fn label_choices(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
         self.components.iter().filter_map(|component| match &component.input {
-            Some(Input::Label { name, .. }) => Some(name.as_str()),
+            Some(Input::Label { name, default: Some(Fallback::Label(other)) }) => Some((&**name, Some(&**other))),
+            Some(Input::Label { name, .. }) => Some((&**name, None)),
             _ => None,
         })
     }
@@ -148,19 +168,29 @@ impl Input {
             None => (expression.trim(), None),
             Some((variable, filter)) => {
                 let argument = filter.trim().strip_prefix("default(")?.strip_suffix(')')?;
-                (variable.trim(), Some(unquote(argument).filter(|text| !text.is_empty())?.to_owned()))
+                let fallback = match unquote(argument) {
+                    Some("") => return None,
+                    Some(text) => Fallback::Text(text.to_owned()),
+                    None => Fallback::Label(parse_label(argument.trim())?),
+                };
+                (variable.trim(), Some(fallback))
             }
         };
         if variable == "node.name" && default.is_none() {
             return Some(Self::NodeName);
         }
-        let is_word = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-        let name = match variable.strip_prefix("labels.") {
-            Some(name) => Some(name).filter(is_word)?,
-            None => unquote(variable.strip_prefix("labels[")?.strip_suffix(']')?)?,
-        };
-        (!name.is_empty()).then(|| Self::Label { name: name.to_owned(), default })
+        Some(Self::Label { name: parse_label(variable)?, default })
     }
+}
+
+/// Returns the name in `labels.NAME` or `labels['NAME']`.
+fn parse_label(variable: &str) -> Option<String> {
+    let is_word = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let name = match variable.strip_prefix("labels.") {
+        Some(name) => Some(name).filter(is_word)?,
+        None => unquote(variable.strip_prefix("labels[")?.strip_suffix(']')?)?,
+    };
+    (!name.is_empty()).then(|| name.to_owned())
 }
 
 fn unquote(text: &str) -> Option<&str> {
@@ -176,13 +206,19 @@ fn is_dir_name(name: &str) -> bool {
 #[derive(Debug, Default)]
 pub struct SiteUse<'a> {
     dirs: Option<&'a SiteDigests>,
+    /// See [`TaskSettings::needs_site_dir`].
+    needs_dir: bool,
     /// What `site_dir` yields for each worker that has a task, by the worker's name.
     workers: BTreeMap<&'a str, Result<String, SiteDirError>>,
 }
 
 impl<'a> SiteUse<'a> {
-    pub fn new(dirs: &'a SiteDigests, workers: impl Iterator<Item = (&'a str, Result<String, SiteDirError>)>) -> Self {
-        Self { dirs: Some(dirs), workers: workers.collect() }
+    pub fn new(
+        settings: &TaskSettings,
+        dirs: &'a SiteDigests,
+        workers: impl Iterator<Item = (&'a str, Result<String, SiteDirError>)>,
+    ) -> Self {
+        Self { dirs: Some(dirs), needs_dir: settings.needs_site_dir(), workers: workers.collect() }
     }
 
     /// Returns a worker's directory, if the app has it.
@@ -190,7 +226,7 @@ impl<'a> SiteUse<'a> {
         self.workers.get(worker)?.as_ref().ok().filter(|dir| self.dirs.is_some_and(|dirs| dirs.contains_key(*dir)))
     }
 
-    /// Warns of the workers for which `site_dir` fails, of those that lose the directory which they had `before`, and of
+    /// Warns of the workers that cannot start the task, of those that lose the directory which they had `before`, and of
     /// the directories that no task uses.
     pub fn warnings(&self, instance: &str, before: &Self) -> Vec<String> {
         let mut failures = BTreeMap::<String, Vec<&str>>::new();
@@ -200,8 +236,18 @@ impl<'a> SiteUse<'a> {
         let describe =
             |(error, workers): (_, Vec<_>)| format!("'{instance}' cannot start on {}: {error}", list(&workers));
         let mut warnings = Vec::from_iter(failures.into_iter().map(describe));
-        let runs_plain_app =
-            |worker: &&&str| self.workers.get(*worker).is_none_or(Result::is_ok) && self.existing_dir(worker).is_none();
+        let lacking = self.workers.iter().filter(|(worker, _)| self.needs_dir && self.existing_dir(worker).is_none());
+        let lacking =
+            Vec::from_iter(lacking.filter_map(|(worker, dir)| Some(format!("{worker} ({})", dir.as_ref().ok()?))));
+        if !lacking.is_empty() {
+            warnings
+                .push(format!("'{instance}' cannot start on {}: the app has no such site directory", list(&lacking)));
+        }
+        let runs_plain_app = |worker: &&&str| {
+            !self.needs_dir
+                && self.workers.get(*worker).is_none_or(Result::is_ok)
+                && self.existing_dir(worker).is_none()
+        };
         let losing = before.workers.keys().filter(runs_plain_app);
         let losing = Vec::from_iter(losing.filter_map(|it| Some(format!("{it} ({})", before.existing_dir(it)?))));
         if !losing.is_empty() {
@@ -238,6 +284,8 @@ mod tests {
             ("sites/{{ labels.site }}", Some("ulm"), "sites/ulm"),
             ("./sites/shop-{{labels['site-id']}}.d/till/", Some("7"), "sites/shop-7.d/till"),
             ("sites/{{ labels.site | default(\"new\") }}/{{ node.name }}", None, "sites/new/w1"),
+            ("sites/{{ labels.machine | default(labels.site) }}", Some("ulm"), "sites/ulm"),
+            ("sites/{{ labels.site | default(labels.machine) }}", Some("ulm"), "sites/ulm"),
         ] {
             assert_eq!(resolve(template, site).as_deref(), Ok(expected));
             let path = format!("{expected}/conf/a");
@@ -273,7 +321,18 @@ mod tests {
             ("w3", Err(SiteDirError::MissingLabel("site".into()))),
             ("w4", Ok("s/bonn".to_owned())),
         ]);
-        let [before, after] = [&old, &new].map(|dirs| SiteUse::new(dirs, workers.clone().into_iter()));
+        let usage = |dirs, is_optional| {
+            let settings = TaskSettings { site_dir_optional: Some(is_optional), ..TaskSettings::default() };
+            SiteUse::new(&settings, dirs, workers.clone().into_iter())
+        };
+        let [before, after] = [&old, &new].map(|dirs| usage(dirs, true));
+        assert_eq!(
+            usage(&new, false).warnings("shop", &before)[1..],
+            [
+                "'shop' cannot start on w1 (s/ulm), w4 (s/bonn): the app has no such site directory",
+                "no task of 'shop' uses s/ulmm"
+            ]
+        );
         assert_eq!(
             after.warnings("shop", &before),
             [

@@ -57,34 +57,39 @@ fn shops_move_in_by_three_commands_and_an_offline_one_follows_with_its_own_passw
     let refusal = problems["problems"].as_array().unwrap().iter().find(|it| it["kind"] == "change_failed").unwrap();
     assert_eq!(refusal["severity"], "warning");
 
-    assert_applied(fleet.import(&["--dry-run"]), true, &["would write sites/ulm/compose.site.yaml"]);
+    assert_applied(
+        fleet.import(&["--dry-run"]),
+        true,
+        &["would write sites/ulm/site.env, for DB_PASSWORD, PORT, VAT\n"],
+    );
     assert_eq!(
         (fleet.read_app("app.toml").as_str(), fleet.cli.json(&["secret", "list"])),
         (APP.1, serde_json::json!([]))
     );
-    assert_applied(fleet.import(&[]), true, &["stack/site_db_password for site=ulm", "not connected: kiel"]);
+    assert_applied(fleet.import(&[]), true, &["stack/db_password for site=ulm", "not connected: kiel"]);
     assert!(fleet.read_app("app.toml").starts_with(APP.1));
-    let edited = fleet.read_app("sites/ulm/compose.site.yaml").replace("\"7\"", "\"7\" # reduced");
-    fleet.write("stack", &[("sites/ulm/compose.site.yaml", &edited)]);
-    assert_applied(fleet.import(&[]), true, &["kept sites/ulm/compose.site.yaml"]);
+    let edited = fleet.read_app("sites/ulm/site.env").replace("=7", "=7 # reduced");
+    fleet.write("stack", &[("sites/ulm/site.env", &edited)]);
+    assert_applied(fleet.import(&[]), true, &["kept sites/ulm/site.env"]);
+    assert!(!assert_applied(fleet.apply(&[], &["--dry-run"]), true, &[]).contains("refused"));
     assert_applied(fleet.apply(&[], &[]), true, &["has adopted project 'ulm'"]);
 
-    // The secret that the app now declares must not pass for this shop's.
+    // The secret that the app now declares has no value for this shop.
     kiel.start(&[]);
-    wait_task(&fleet.cli, "stack", "kiel", |task| task["reason"].to_string().contains("variable DB_PASSWORD of 'web'"));
+    wait_task(&fleet.cli, "stack", "kiel", |task| task["reason"].to_string().contains("`longshore app import`"));
     let ulm = fleet.container_on(8001);
     let snapshot = fleet.single.dir.path().join("before.snap");
     fleet.cli.text(&["snapshot", "save", snapshot.to_str().unwrap()]);
     assert_applied(fleet.import(&["--secret", "VTA"]), true, &["wrote sites/kiel", "--secret VTA matches nothing"]);
-    assert_applied(fleet.apply(&[], &[]), true, &["restarts 1 task: kiel", "has adopted project 'kiel'"]);
+    assert_applied(fleet.apply(&[], &[]), true, &[" 1 task: kiel", "has adopted project 'kiel'"]);
     assert_eq!([8001, 8002].map(|port| fleet.read_shop(port)), ["7 of$ulm left", "7 of-kiel left"]);
-    assert_eq!((fleet.container_on(8001), fleet.read_app("sites/ulm/compose.site.yaml")), (ulm, edited));
+    assert_eq!((fleet.container_on(8001), fleet.read_app("sites/ulm/site.env")), (ulm, edited));
     assert_nowhere(&fleet.engine.dir.path().join("stack"), b"of-kiel");
 
     // The earlier version would give Kiel the app's own values, so neither a rollback nor a restore brings it.
     let kiel = fleet.container_on(8002);
     let rollback = fleet.cli.run(&["flow", "rollback", "stack", "--wait"]);
-    assert!(!rollback.status.success() && stderr(&rollback).contains("lacks the settings"), "{rollback:?}");
+    assert!(!rollback.status.success() && stderr(&rollback).contains("has no site directory"), "{rollback:?}");
     let restored = fleet.single.dir.path().join("restored");
     fleet.cli.text(&["snapshot", "restore", snapshot.to_str().unwrap(), "--data", restored.to_str().unwrap()]);
     fleet.single.restart_on(&restored);

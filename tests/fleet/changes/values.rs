@@ -92,6 +92,16 @@ fn a_till_whose_label_is_removed_starts_with_the_one_that_it_last_ran_with() {
 }
 
 #[test]
+fn a_till_whose_label_is_removed_still_gives_up_a_revoked_value() {
+    let fleet = start_tills();
+    fleet.run("node label w1 vat- --wait", 1);
+    put(&fleet.cli, &["till/db", "--revoke"], "db2");
+    wait_start(&fleet, "w1", 2);
+    assert_eq!(fleet.starts("till-w1"), ["19 db1 card1", "19 db2 card1"]);
+    fleet.wait_status(&["vat.j2:1"]);
+}
+
+#[test]
 fn a_failed_secret_value_reaches_no_further_till_by_any_command() {
     let fleet = start_tills();
     assert_eq!(try_put(&fleet.cli, &["till/db", "--wait"], "wrong").status.code(), Some(1));
@@ -101,6 +111,9 @@ fn a_failed_secret_value_reaches_no_further_till_by_any_command() {
     let repeated = try_put(&fleet.cli, &["till/db", "--wait"], "wrong");
     assert_eq!(repeated.status.code(), Some(1));
     assert_mentions(&stderr(&repeated), &["has failed with new values", "correct its value"]);
+    let plan = try_put(&fleet.cli, &["till/card", "--dry-run"], "card2").stdout;
+    assert_mentions(&String::from_utf8_lossy(&plan), &[&format!("restarts 1 task: {broken}\n")]);
+    assert!(!fleet.run(&format!("node label {spared} vat=7 --dry-run"), 0).contains("restarts"));
     assert_eq!(try_put(&fleet.cli, &["till/card", "--wait"], "card2").status.code(), Some(1));
     fleet.run(&format!("node label {spared} vat=7 --wait"), 1);
     drain_and_return(&fleet, spared);

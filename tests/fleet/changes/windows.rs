@@ -51,6 +51,19 @@ fn a_staged_version_starts_only_in_the_window_or_on_request() {
 }
 
 #[test]
+fn now_does_not_outlive_a_canary_and_the_history_names_each_version() {
+    let fleet = Fleet::start(2, "");
+    let closed = daily_cron_in(seconds(12 * 3600));
+    fleet.deploy("till", "");
+    fleet.run(&format!("flow start till --window '{closed}' --window-length 1h --min-ready 1s --wait"), 0);
+    fleet.deploy("till", "");
+    fleet.run("flow upgrade till --canary name=w1 --min-ready 1s --now", 0);
+    assert_mentions(&fleet.run("flow promote till", 0), &["staged"]);
+    assert_eq!(fleet.wait_phase("till", "w2", "staged")["version"], 1);
+    assert_mentions(&fleet.run("events --where name=w1", 0), &["started version 1", "started version 2"]);
+}
+
+#[test]
 fn an_offline_site_switches_in_its_window_only_if_it_may_roll_back() {
     let mut fleet = Fleet::start(1, "");
     let instances = [("good", "--auto-rollback"), ("bad", "--auto-rollback"), ("manual", "")];

@@ -86,7 +86,17 @@ fn a_projects_database_is_restored_and_a_bad_dump_is_neither_sent_nor_loaded() {
     engine.shell("docker tag box:1 busybox:1.37");
     let blocks = code_blocks("guides/backups.md");
     machine.follow_blocks(&blocks[1..2]);
-    machine.follow_blocks(&blocks[first_compose_block(&blocks)..]);
+    let [start, sell, restore] = &blocks[first_compose_block(&blocks)..] else { panic!("{blocks:?}") };
+    machine.follow_blocks(&[start.clone(), sell.clone()]);
+    // The shop's second machine has a database of its own, and sends the site's latest backup.
+    for line in start.1[1..5].iter().chain(&start.1[6..7]).chain(&sell.1) {
+        machine.execute(
+            &line.replace("shop-7", "shop-8").replace("create shop", "create second").replace("coffee", "tea"),
+        );
+    }
+    machine.retry("restic --repository-file ulm.repository -p ulm.password dump latest / | grep -a tea");
+    machine.follow_blocks(std::slice::from_ref(restore));
+    machine.retry("longshore node label shop-8 kind- --empty");
 
     let dump = machine.retry("find shop-7 -path '*/tasks/*' -name dump.sql");
     for (damage, reason) in [("touch -d yesterday", "older than"), ("truncate -s -400", "incomplete")] {

@@ -29,6 +29,35 @@ fn the_guide_from_docker_compose_works_as_written() {
 }
 
 #[test]
+fn the_guide_to_running_shops_works_as_written() {
+    if !has_executables(&["psql", "openssl"]) {
+        return;
+    }
+    let Some(mut machine) = Machine::with_cluster() else { return };
+    let Some(engine) = add_engine(&machine) else { return };
+    engine.import_postgres();
+    let blocks = code_blocks("guides/running-shops.md");
+    let (closing, earlier) = blocks.split_last().unwrap();
+    machine.follow_blocks(earlier);
+    let query = |shop: &str, sql: &str| {
+        machine.retry(&format!("longshore task exec shop@{shop} --service till -- psql -Atc '{sql}'"))
+    };
+    assert_eq!(["ulm-1", "gera-1"].map(|shop| query(shop, "table rates")), ["7", "5"]);
+    assert_eq!(query("ulm-1", "select count(*) from migrations"), "2");
+    let with_old_password =
+        "longshore task exec shop@ulm-1 --service till -- env PGPASSWORD=$(cat ulm.password) psql -c ''";
+    assert!(crate::harness::process::stderr(&machine.run(with_old_password)).contains("authentication failed"));
+
+    let (stop, after_stop) = closing.1.split_at(2);
+    machine.follow_blocks(&[(closing.0.clone(), stop.to_vec())]);
+    machine.kill(machine.started.len() - 1);
+    machine.follow_blocks(&[(closing.0.clone(), after_stop.to_vec())]);
+    machine.retry("tar -tf gera.tar | grep PG_VERSION");
+    machine.retry("longshore status -o json | grep -cE 'task_missing|data_lost|gera' | grep -x 0");
+    machine.retry("longshore flow stop shop --wait");
+}
+
+#[test]
 fn no_request_fails_during_an_update_behind_the_proxy_of_the_guide() {
     if !has_executables(&["caddy"]) {
         return;

@@ -8,6 +8,7 @@ pub(crate) mod data_tar;
 pub(crate) mod delta;
 pub(crate) mod dns;
 pub(crate) mod docker_output;
+pub(crate) mod dotenv;
 pub(crate) mod elf;
 pub(crate) mod messages;
 pub(crate) mod middle;
@@ -34,6 +35,7 @@ pub(crate) const ALL: &[Target] = &[
     ("data_tar", data_tar::run),
     ("delta", delta::run),
     ("dns", dns::run),
+    ("dotenv", dotenv::run),
     ("docker_output", docker_output::run),
     ("elf", elf::run),
     ("messages", messages::run),

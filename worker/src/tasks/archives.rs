@@ -19,6 +19,7 @@ use longshore_archive::{ArchiveError, Fingerprint, Limits, verify, verify_except
 use longshore_spawn::spawn_blocking;
 use longshore_wire::Digest;
 use longshore_wire::app::MANIFEST_NAME;
+use longshore_wire::task::TaskSpec;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -45,8 +46,17 @@ pub(crate) struct Archives {
 }
 
 /// Returns the directory of a site's [view](longshore_archive::site) of an unpacked archive.
-pub(crate) fn site_view(archive: &Path, site_dir: &str) -> PathBuf {
-    archive.with_extension(String::from_iter(Sha256::digest(site_dir).iter().take(6).map(|byte| format!("{byte:02x}"))))
+pub(crate) fn site_view(archive: &Path, spec: &TaskSpec, site_dir: &str) -> PathBuf {
+    match spec.settings.site_dir_optional {
+        // Its `.env` depends on the flow.
+        Some(_) => view_dir(archive, &format!("{}:{site_dir}", spec.flow)),
+        None => view_dir(archive, site_dir),
+    }
+}
+
+/// Returns a directory beside an unpacked archive, which is removed with it.
+pub(crate) fn view_dir(archive: &Path, key: &str) -> PathBuf {
+    archive.with_extension(String::from_iter(Sha256::digest(key).iter().take(6).map(|byte| format!("{byte:02x}"))))
 }
 
 /// The mutable state of the archive cache: usage, verification results and downloads.

@@ -9,10 +9,10 @@ use crate::api::{Api, Routes};
 use crate::workers::{Hop, WorkerRequest};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use longshore_api::apps::{self, ProjectQuery, WorkerProjects};
-use longshore_api::tasks::{self, ComposeEdit, Differences, MountedFile, ServiceRestart};
+use longshore_api::tasks::{self, ComposeEdit, Differences, MountedFile, ServiceRestart, SiteVariable};
 use longshore_http::{Input, Problem};
 use longshore_state::NewEvent;
-use longshore_wire::adoption::{self, Edit, Import, ProjectsReply, ProjectsRequest};
+use longshore_wire::adoption::{self, Edit, Import, ProjectsReply, ProjectsRequest, Variable};
 use longshore_wire::task::RestartService;
 use longshore_wire::{Code, Failure, RequestId, class, decode, encode};
 use std::time::Duration;
@@ -64,9 +64,10 @@ async fn differences(api: Api, input: Input<1>) -> Result<Differences, Problem> 
         deadline: Instant::now() + IMPORT_TIMEOUT,
     };
     // The error of the decoder might quote a password.
-    let Import { project, has_adopted, edits, files, left } = decode(&api.worker_requests.send(&request).await?)
-        .map_err(|_| Failure::new(Code::Corrupt, "cannot decode the worker's response"))?;
-    if !edits.is_empty() || !files.is_empty() {
+    let Import { project, has_adopted, edits, files, left, variables } =
+        decode(&api.worker_requests.send(&request).await?)
+            .map_err(|_| Failure::new(Code::Corrupt, "cannot decode the worker's response"))?;
+    if !edits.is_empty() || !files.is_empty() || !variables.is_empty() {
         let text = format!("read the settings of the hand-run project on {}", state.nodes().node_name(worker));
         api.group.record(&caller, NewEvent::action("task.imported", text));
     }
@@ -79,7 +80,10 @@ async fn differences(api: Api, input: Input<1>) -> Result<Differences, Problem> 
         executable: file.executable,
         private: file.private.map(describe_permissions),
     };
+    let describe_variable =
+        |(name, Variable { value, differs, is_set_by_flow })| (name, SiteVariable { value, differs, is_set_by_flow });
     Ok(Differences {
+        variables: variables.into_iter().map(describe_variable).collect(),
         project,
         has_adopted,
         edits: edits.into_iter().map(|Edit { path, value, replaces }| ComposeEdit { path, value, replaces }).collect(),

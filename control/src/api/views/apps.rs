@@ -71,6 +71,13 @@ pub(crate) fn version_source(details: &VersionDetails) -> Option<api::VersionSou
     (source.commit.is_some() || source.note.is_some()).then_some(source)
 }
 
+const fn ready_when(ready: Ready) -> api::ReadyWhen {
+    match ready {
+        Ready::After(millis) => api::ReadyWhen::After(millis),
+        Ready::Socket => api::ReadyWhen::Socket,
+    }
+}
+
 /// Converts a flow definition to the API's type.
 #[deny(unused_variables)]
 fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) -> api::Flow {
@@ -105,12 +112,9 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         site_dir,
         // The plan of a change names them.
         pulls: _,
+        site_dir_optional,
     } = settings;
     let Limits { memory, cpu, open_files } = limits;
-    let ready = match ready {
-        Ready::After(millis) => api::ReadyWhen::After(millis),
-        Ready::Socket => api::ReadyWhen::Socket,
-    };
     let rights = topic_rights.into_iter().map(|(topic, it)| (topic, it.iter().map(ToString::to_string).collect()));
     api::Flow {
         runtime: runtime.as_ref().map(ToString::to_string),
@@ -118,6 +122,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         data_from,
         adopt,
         adopt_accept,
+        site_dir_optional: site_dir.is_some() && site_dir_optional != Some(false),
         site_dir,
         packed_images,
         permissions: permissions.into_iter().map(|(path, it)| (path, describe_permissions(it))).collect(),
@@ -127,7 +132,7 @@ fn flow(Flow { settings, args, data, topics, secrets, reserve, runtime }: Flow) 
         restart: enums::restart_policy(restart),
         limits: api::TaskLimits { memory, cpu, open_files },
         reserve: reservation(reserve),
-        ready,
+        ready: ready_when(ready),
         health: health.map(health_check),
         schedule: schedule.map(describe_schedule),
         image,

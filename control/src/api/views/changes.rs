@@ -94,7 +94,13 @@ fn describe_plan(state: &State, plan: InstancePlan) -> api::InstancePlan {
     let has_yet_to_start =
         |node: &NodeId| state.flows().tasks().at(&plan.instance, *node).is_some_and(Task::has_yet_to_start);
     let (first_starts, restarts): (Vec<_>, Vec<_>) = plan.restart.into_iter().partition(has_yet_to_start);
+    let is_project = |version| {
+        let instance = state.flows().instances().get(&plan.instance)?;
+        let manifest = &state.flows().apps().get(&instance.app)?.versions.get(&version)?.manifest;
+        Some(*manifest.runtime_of(manifest.flows.get(&instance.flow)?) == longshore_wire::Runtime::Compose)
+    };
     api::InstancePlan {
+        restarts_only_changed_services: [plan.from_version, plan.to_version].map(is_project) == [Some(true); 2],
         images,
         sites: changed_keys(sites(plan.from_version), sites(plan.to_version)),
         instance: plan.instance,

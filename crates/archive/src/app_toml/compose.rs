@@ -110,15 +110,22 @@ impl Source<'_> {
         checked.map(|()| Some(name.clone())).map_err(|reason| self.error_at(adopt.span().start, reason))
     }
 
-    pub(super) fn site_dir(&self, runtime: &Runtime, raw: &RawFlow) -> Result<Option<String>, ArchiveError> {
-        let Some(template) = &raw.site_dir else { return Ok(None) };
+    /// Returns `site_dir` and `site_dir_optional`.
+    pub(super) fn site_dir(&self, runtime: &Runtime, raw: &RawFlow) -> Result<Option<(String, bool)>, ArchiveError> {
+        let template = match (&raw.site_dir, &raw.site_dir_optional) {
+            (Some(template), _) => template,
+            (None, Some(optional)) => {
+                return Err(self.error_at(optional.span().start, "`site_dir_optional` needs `site_dir`".to_owned()));
+            }
+            (None, None) => return Ok(None),
+        };
         let error = |reason: String| self.error_at(template.span().start, reason);
         if *runtime != Runtime::Compose {
             let advice = "another program can read its site's directory itself";
             return Err(error(format!("`site_dir` needs runtime = \"compose\"; {advice}")));
         }
         template.get_ref().parse::<SiteDir>().map_err(|reason| error(reason.to_string()))?;
-        Ok(Some(template.get_ref().clone()))
+        Ok(Some((template.get_ref().clone(), raw.site_dir_optional.as_ref().is_some_and(|it| *it.get_ref()))))
     }
 
     pub(super) fn adopt_accept(&self, raw: &RawFlow) -> Result<Vec<String>, ArchiveError> {

@@ -29,8 +29,11 @@ struct Suspect {
 pub(super) fn check(contexts: &BTreeSet<PathBuf>, images: &Images, screen: &Screen<'_>) -> Result<(), ArchiveError> {
     let mut suspects = Vec::new();
     for context in contexts {
-        find_suspects(context, Path::new(""), (screen, &mut Ignored::new(context)), &mut suspects)
-            .map_err(|source| ArchiveError::io(context.display(), source))?;
+        let (mut pending, mut ignored) = (vec![PathBuf::new()], Ignored::new(context));
+        while let Some(dir) = pending.pop() {
+            let subdirs = find_suspects(context, &dir, (screen, &mut ignored), &mut suspects);
+            pending.extend(subdirs.map_err(|source| ArchiveError::io(context.display(), source))?);
+        }
     }
     if suspects.is_empty() {
         return Ok(());
@@ -45,19 +48,21 @@ pub(super) fn check(contexts: &BTreeSet<PathBuf>, images: &Images, screen: &Scre
     Ok(())
 }
 
-/// Skips what this user cannot read, because the build cannot have copied that.
+/// Searches one directory, and returns its subdirectories. Skips what this user cannot read, because the build cannot
+/// have copied that.
 fn find_suspects(
     context: &Path,
     dir: &Path,
     (screen, ignored): (&Screen<'_>, &mut Ignored),
     suspects: &mut Vec<Suspect>,
-) -> io::Result<()> {
-    let Ok(entries) = fs::read_dir(context.join(dir)) else { return Ok(()) };
+) -> io::Result<Vec<PathBuf>> {
+    let mut subdirs = Vec::new();
+    let Ok(entries) = fs::read_dir(context.join(dir)) else { return Ok(subdirs) };
     ignored.enter(dir)?;
     for entry in entries.flatten().filter(|it| !is_metadata(&it.file_name())) {
         let (path, kind) = (dir.join(entry.file_name()), entry.file_type()?);
         if kind.is_dir() && !is_dependency(&path) {
-            find_suspects(context, &path, (screen, ignored), suspects)?;
+            subdirs.push(path);
         } else if kind.is_file()
             && let Ok(file) = File::open(entry.path())
         {
@@ -85,7 +90,7 @@ fn find_suspects(
             }
         }
     }
-    Ok(())
+    Ok(subdirs)
 }
 
 /// The layers are uncompressed tars within a tar, so the content of each of their files starts at a block.

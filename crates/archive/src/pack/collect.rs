@@ -16,6 +16,8 @@ use std::path::{Component, Path, PathBuf};
 /// Listing stops at this multiple of the file limit. That finds the largest directories, and stays quick even for a
 /// home directory that is packed by mistake.
 const LISTING_LIMIT_FACTOR: u64 = 5;
+/// How deep directories may be nested. Packing and workers walk them recursively.
+pub(super) const MAX_DEPTH: usize = 100;
 /// The file that marks the root of a Python virtual environment.
 const VENV_CONFIG: &str = "pyvenv.cfg";
 
@@ -140,6 +142,11 @@ impl Selection {
         (listed, screen): (&mut Vec<Listed>, &mut Screen<'_>),
         meter: &mut Meter<'_>,
     ) -> Result<(), ArchiveError> {
+        if prefix.matches('/').count() > MAX_DEPTH {
+            return Err(ArchiveError::Refused(format!(
+                "'{prefix:.80}…' is more than {MAX_DEPTH} directories deep; flatten it, or list it in `exclude` in {APP_TOML}"
+            )));
+        }
         let dir = self.root.join(prefix);
         screen.enter(prefix)?;
         let initial_len = listed.len();

@@ -5,6 +5,7 @@ mod data;
 mod error;
 mod files;
 mod images;
+mod site_files;
 mod sites;
 
 pub use error::ProjectError;
@@ -130,13 +131,14 @@ impl<'a> Project<'a> {
             return Err(ProjectError::NoComposeFile);
         }
         let compose = Compose::find()?;
-        let dir = settings.compose.first().and_then(|file| Path::new(file).parent()).unwrap_or(Path::new("")).into();
+        let dir = compose::project_dir(&settings.compose).into();
         let (root, files, name) = (selection.root.clone(), settings.compose.clone(), app.replace('.', "-"));
         Self { compose, selection, root, site: None, files, name, settings, dir, model: Value::Null }.with_model()
     }
 
     /// Reads the model from the project's files.
     fn with_model(mut self) -> Result<Self, ProjectError> {
+        self.check_yaml_limits()?;
         self.model = match self.config(&["--no-interpolate", "--no-path-resolution"]) {
             Ok(config) => config.model,
             Err(cause) if self.config(&[]).is_ok() => return Err(ProjectError::NeedsInterpolation(cause)),
@@ -147,6 +149,9 @@ impl<'a> Project<'a> {
         }
         if let Some((name, _)) = entries(&self.model["services"]).find(|(_, it)| !it["provider"].is_null()) {
             return Err(ProjectError::Provider(name.clone()));
+        }
+        if let Some(attribute) = compose::attributes::find_unadapted(&self.model) {
+            return Err(ProjectError::Unadapted(attribute));
         }
         Ok(self)
     }

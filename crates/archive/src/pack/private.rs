@@ -16,6 +16,8 @@ const OWN_PREFIXES: [(&str, &str); 5] = [
     ("lsk_", "the key of the secrets"),
     ("lsn_", "a node's secret"),
 ];
+/// No credential is longer, so the search after a prefix ends there.
+const MAX_TOKEN_BYTES: usize = 512;
 const OWN_MAGICS: [(&[u8], &str); 2] = [(b"LSHSNAP\n", "a snapshot"), (b"lshr-log", "a control node's log")];
 /// 256 bits, in base64 and in hexadecimal.
 const BASE64_CHARS: usize = 43;
@@ -74,7 +76,8 @@ impl<'a> Sample<'a> {
         let has = |prefix: &str| {
             self.text.match_indices(prefix).any(|(start, _)| {
                 // A join token has several fields.
-                let mut words = self.text[start + prefix.len()..].split(|it| !is_base64(it) && !":+.".contains(it));
+                let rest = &self.text[start + prefix.len()..self.text.floor_char_boundary(start + MAX_TOKEN_BYTES)];
+                let mut words = rest.split(|it| !is_base64(it) && !":+.".contains(it));
                 let mut runs = words.next().unwrap_or_default().split([':', '+', '.']);
                 let is_word_start = !self.text[..start].ends_with(is_base64);
                 is_word_start && if prefix == "lsj_" { runs.any(is_random) } else { runs.take(1).any(is_random) }

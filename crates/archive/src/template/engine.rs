@@ -133,7 +133,8 @@ impl Engine {
 
     /// Returns the context variables that a template references, such as `labels.site`.
     pub(super) fn referenced_variables(&self, source: &str) -> Result<BTreeSet<String>, RenderError> {
-        let template = self.environment.template_from_str(source).map_err(|error| to_render_error(&error))?;
+        let template = super::depth::check(source).and_then(|()| self.environment.template_from_str(source));
+        let template = template.map_err(|error| to_render_error(&error))?;
         let is_builtin = |name: &String| self.environment.globals().any(|(global, _)| global == name);
         Ok(template.undeclared_variables(true).into_iter().filter(|name| !is_builtin(name)).collect())
     }

@@ -79,6 +79,7 @@ impl Operand {
 
 impl<'a> Program<'a> {
     pub(super) fn compile(source: &'a str, delimiters: &SyntaxConfig) -> Result<Self, Error> {
+        super::depth::check(source)?;
         let mut generator = CodeGenerator::new(TEMPLATE_NAME, source);
         generator.compile_stmt(&machinery::parse(source, TEMPLATE_NAME, delimiters.clone())?);
         let instructions = generator.finish().0;

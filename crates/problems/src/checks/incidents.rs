@@ -15,7 +15,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
             && !key.kind.has_expired(inputs.age_ms(incident.time_ms))
             && let Some(finding) = describe(key)
         {
-            let finding = finding.detail(incident.detail.as_ref().map(ToString::to_string));
+            let finding = finding.detail(incident.detail.clone());
             findings.push(finding.scope(scope(state, key.worker)).past(key.clone(), incident.time_ms));
         }
     }
@@ -62,6 +62,11 @@ fn describe(key: &IncidentKey) -> Option<Finding> {
             };
             let message = format!("A restore may have revived {name} that were revoked or replaced");
             Finding::fixed(Kind::AccessRestored, message, advice).about(Subject::Cluster, name)
+        }
+        IncidentKind::AdoptionLeftovers => {
+            let advice = "Point the backup jobs of those machines to the new paths, and put such images into a registry or `pack_images`";
+            let headline = Headline::counted(name, "adoption", "leaving old data or a local image behind");
+            Finding::new(Kind::AdoptionLeftovers, headline, advice).about(Subject::Instance, name)
         }
         IncidentKind::EventsDropped
         | IncidentKind::QueueFailed

@@ -7,11 +7,14 @@ use super::body::{EndReason, EventBody, RolloutTarget, TaskEvent, Transition};
 use super::stored::Origin;
 use crate::event::NewEvent;
 use crate::nodes::Nodes;
-use longshore_wire::level::SITE_DIRS;
+use longshore_wire::level::{SAFE_DEFAULTS, SITE_DIRS};
 
 /// Gives an event the text that it had at the feature level of `nodes`.
 pub(super) fn reword(body: EventBody, nodes: &Nodes) -> EventBody {
     match body {
+        EventBody::Task(event) if event.transition == Transition::Started && nodes.level() < SAFE_DEFAULTS => {
+            EventBody::Worded(event.describe().with_text(event.sentence("started")))
+        }
         _ if nodes.level() >= SITE_DIRS => body,
         EventBody::Task(event) => EventBody::Worded(describe_task_event(event, nodes)),
         EventBody::Rollout(event) if let (RolloutTarget::Settings, Some(spec)) = (&event.target, event.spec) => {

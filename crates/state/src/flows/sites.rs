@@ -48,12 +48,12 @@ impl<'a> SiteDirs<'a> {
 
     /// Evaluates the `site_dir` of one version for some workers.
     pub(crate) fn usage(self, instance: &Instance, version: u32, workers: &[NodeId]) -> SiteUse<'a> {
-        let pattern = self.apps.flow_of(instance, version).and_then(|(_, flow)| flow.settings.site_pattern());
-        let Some((pattern, dirs)) = pattern.zip(self.digests(instance, version)) else {
+        let Some((_, flow)) = self.apps.flow_of(instance, version) else { return SiteUse::default() };
+        let Some((pattern, dirs)) = flow.settings.site_pattern().zip(self.digests(instance, version)) else {
             return SiteUse::default();
         };
         let nodes = workers.iter().filter_map(|id| self.nodes.node(*id));
-        SiteUse::new(dirs, nodes.map(|node| (node.name.as_str(), resolve(&pattern, node))))
+        SiteUse::new(&flow.settings, dirs, nodes.map(|node| (node.name.as_str(), resolve(&pattern, node))))
     }
 }
 

@@ -99,6 +99,7 @@ impl State {
             if let Some(new) = new.filter(|new| new.reported_data_note() != old.reported_data_note()) {
                 self.track_data_note(ctx, before, new);
                 self.track_adoption_note(ctx, before, new);
+                self.track_leftovers(ctx, new);
             }
         }
     }
@@ -139,6 +140,17 @@ impl State {
         let Some(note) = task.reported_data_note().filter(|note| note.is_of_adoption) else { return };
         let (node, change) = (before.nodes().node_ref(task.node), DataChange::Adopted(note.text.clone()));
         self.record_event(ctx, &EventBody::Data(DataEvent { instance: task.instance.clone(), node, change }));
+    }
+
+    /// Records what an adoption will leave behind, and again once it has: only then can a backup job be changed. A worker
+    /// repeats its note whenever it prepares again, which is no new incident.
+    fn track_leftovers(&mut self, ctx: ApplyContext, task: &Task) {
+        let Some(note) = task.reported_data_note().filter(|note| note.has_leftovers) else { return };
+        let key = IncidentKey::new(IncidentKind::AdoptionLeftovers, &task.instance, Some(task.node));
+        if note.is_of_adoption || self.incidents.get(&key).is_none() {
+            let detail = format!("{} {}", self.nodes().node_name(task.node), note.text);
+            self.record_incident(ctx, key, Some(detail));
+        }
     }
 
     /// Records the loss of the data that a replacement still lacks when it becomes ready.

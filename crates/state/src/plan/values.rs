@@ -4,6 +4,7 @@ use super::{InstancePlan, SecretPlan};
 use crate::event::list_names;
 use crate::flows::record::Instance;
 use crate::flows::secrets::Halt;
+use crate::flows::tasks::Task;
 use crate::machine::State;
 use longshore_wire::NodeId;
 use longshore_wire::secret::split_declared;
@@ -19,6 +20,7 @@ impl State {
         let ending = BTreeSet::from_iter(plan.end.iter().copied());
         let mut deprived = BTreeMap::<_, Vec<String>>::new();
         let mut secrets = BTreeMap::<String, SecretPlan>::new();
+        let is_held_back = after.held_back(instance);
         for (task, node) in
             self.flows.placed_tasks(instance).filter(|(task, node)| !task.is_done() && !ending.contains(&node.id))
         {
@@ -40,7 +42,7 @@ impl State {
                 let Some(version) = current.get(declared).filter(|version| **version != target.version) else {
                     continue;
                 };
-                if !is_retargeted {
+                if !is_retargeted || is_held_back(task) {
                     continue;
                 }
                 let (app, name) = split_declared(&task.app, declared);
@@ -69,6 +71,9 @@ impl State {
     /// Adds the tasks on `workers` whose templates read a label that differs in `after`.
     pub(super) fn plan_rendering(&self, after: &Self, workers: &[NodeId], plan: &mut InstancePlan) {
         let counted = BTreeSet::from_iter(plan.end.iter().chain(&plan.restart).copied());
+        let Some(is_held_back) = after.flows.instances.get(&plan.instance).map(|it| after.held_back(it)) else {
+            return;
+        };
         for task in workers.iter().filter_map(|worker| self.flows.tasks.at(&plan.instance, *worker)) {
             let Some((old, new)) = self.nodes().node(task.node).zip(after.nodes().node(task.node)) else { continue };
             let Some(settings) = self.flows.catalog().running_settings(task) else { continue };
@@ -79,10 +84,25 @@ impl State {
                 && task.should_run()
                 && !task.is_done()
                 && !counted.contains(&task.node)
+                && !is_held_back(task)
                 && task.labels_on(old).changed_items(&new.merged_labels()).iter().any(|name| usage.includes(name))
             {
                 plan.may_restart.push(task.node);
             }
+        }
+    }
+
+    /// Returns a test for the tasks that keep their values, because others have failed with new ones.
+    fn held_back(&self, instance: &Instance) -> impl Fn(&Task) -> bool + use<'_> {
+        let (resolver, verdicts) = (self.flows.resolver(), self.flows.verdicts());
+        let is_halted = resolver.halt(instance, verdicts).is_some();
+        move |earlier| {
+            let is_waiting = |task: &Task| resolver.awaits_secrets(task) && !resolver.has_erased_secret(task);
+            is_halted
+                && self
+                    .flows
+                    .task(&earlier.id)
+                    .is_some_and(|task| is_waiting(task) && !verdicts.fails_with_values(task))
         }
     }
 

@@ -127,6 +127,12 @@ pub(super) fn promote(builder: &mut PlanBuilder, force: bool) -> Result<(), Fail
         let result = task.turn_since(RolloutSubject::Spec, rollout.revision).and_then(|turn| turn.result);
         force && result == Some(TurnResult::Passed) && state.flows.verdicts().of(task).fault().is_some()
     })?;
+    // `--now` belongs to the command that gave it, which may have been days ago.
+    if rollout.now {
+        let target = instance.specification(rollout.spec()).into_owned();
+        define(builder, rollout.spec(), Specification { ignores_window: false, ..target })?;
+        builder.push(Step::SetOptions(rollout.options, false))?;
+    }
     builder.push(Step::Promote)
 }
 

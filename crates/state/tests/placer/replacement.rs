@@ -242,3 +242,19 @@ fn new_machine_takes_over_the_task_of_its_site() {
     fixture.set_state(9, DesiredNodeState::Ready);
     assert_eq!(fixture.tasks(), ["db@w2", "db@w1"]);
 }
+
+#[test]
+fn new_machine_keeps_the_labels_that_the_old_one_was_waiting_to_change() {
+    let mut fixture = Fixture::new("keep");
+    fixture.install(Digest([7; 32]), &serde_json::json!({"args": {}, "env": {"VAT": "{{ labels.vat }}"}}));
+    fixture.label(1, "vat=19");
+    fixture.run(start("till", "all", "vat"));
+    fixture.run(connected(1, NodeState::NotConnected));
+    fixture.label(1, "vat=l9");
+    fixture.join_spare(9, 1);
+    fixture.connect_spare(9);
+    fixture.set_state(9, DesiredNodeState::Ready);
+    let flows = fixture.state.flows();
+    let labels = flows.deployments().spec(flows.tasks().at("till", id(9)).unwrap()).unwrap().labels.unwrap();
+    assert_eq!(labels.get("vat"), Some(Some("19")));
+}

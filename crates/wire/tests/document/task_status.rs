@@ -40,7 +40,12 @@ fn deployment_status_fields_are_documented() {
         data: Some(Default::default()),
         adoption: Some(longshore_wire::adoption::AdoptionStage::HandRun),
         refusal: Some(String::new()),
-        data_note: Some(longshore_wire::data::DataNote { text: String::new(), is_loss: true, is_of_adoption: true }),
+        data_note: Some(longshore_wire::data::DataNote {
+            text: String::new(),
+            is_loss: true,
+            is_of_adoption: true,
+            has_leftovers: true,
+        }),
         is_failing: true,
         change: Some(change),
     };

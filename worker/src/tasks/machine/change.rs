@@ -18,7 +18,8 @@ const MAX_IMAGE_PREPARATION_AGE_MS: u64 = 2000;
 impl TaskMachine {
     /// Takes every step that is possible now.
     pub(super) fn advance_change(&mut self, now: u64) {
-        // This comes first, because it discards a preparation whose archive has been lost since.
+        self.defer_failed_labels();
+        // This comes before the steps, because it discards a preparation whose archive has been lost since.
         self.update_preparations(now);
         if self.process.stop_requested {
             return;
@@ -34,6 +35,7 @@ impl TaskMachine {
             let is_orphan = self.run().is_some_and(Run::is_orphan);
             let reason = if is_orphan { RestartReason::Deployment } else { RestartReason::Secrets };
             self.process.restart(reason, &self.specs.active, now);
+            self.defer_failed_labels();
         }
         self.update_preparations(now);
     }

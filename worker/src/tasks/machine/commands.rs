@@ -44,7 +44,12 @@ impl TaskMachine {
         copy_assignment(desired, &mut specs.active);
         let previous_secrets = specs.active.secrets.clone();
         specs.update_secrets(&deployment.secrets);
-        specs.request_labels(DesiredLabels { of_owner: desired.labels.clone(), ..specs.labels.clone() });
+        specs.request_labels(DesiredLabels {
+            of_owner: desired.labels.clone(),
+            of_worker: specs.labels.of_worker.clone(),
+            may_defer: deployment.secrets_fit_previous_labels,
+            is_deferred: false,
+        });
 
         self.timing.deploy(&deployment);
         self.adoption.is_held = deployment.holds_adoption;

@@ -13,11 +13,15 @@ pub(super) struct DesiredLabels {
     pub(super) of_owner: Option<Labels>,
     /// The worker's current ones. They count if the owner sends none, as before feature level 13.
     pub(super) of_worker: Option<Labels>,
+    /// See [`Deployment::secrets_fit_previous_labels`](longshore_wire::deployment::Deployment).
+    pub(super) may_defer: bool,
+    /// Whether they have failed, and wait until the task has restarted with new secret values.
+    pub(super) is_deferred: bool,
 }
 
 impl DesiredLabels {
     pub(super) fn get(&self) -> Option<&Labels> {
-        self.of_owner.as_ref().or(self.of_worker.as_ref())
+        if self.is_deferred { None } else { self.of_owner.as_ref().or(self.of_worker.as_ref()) }
     }
 
     /// Whether a specification's templates may render differently with them than with its own.
@@ -41,6 +45,17 @@ impl DesiredLabels {
 }
 
 impl TaskMachine {
+    /// Keeps labels that fail from holding back a secret's new value, which may replace a revoked one.
+    pub(super) fn defer_failed_labels(&mut self) {
+        let specs = &mut self.specs;
+        let have_failed = specs.labels.is_deferred || (specs.has_new_labels() && specs.preparation.failure.is_some());
+        let is_deferred = have_failed && specs.labels.may_defer && self.process.is_outdated(&specs.active);
+        if is_deferred != specs.labels.is_deferred {
+            specs.labels.is_deferred = is_deferred;
+            specs.preparation = Default::default();
+        }
+    }
+
     /// Makes the desired labels active if they are prepared, or need no preparation.
     pub(super) fn advance_labels(&mut self, now: u64) {
         let specs = &mut self.specs;

@@ -69,7 +69,7 @@ impl Specs {
         update_secrets(&mut spec, &secrets);
         Self {
             requested_revision: spec.revision,
-            labels: DesiredLabels { of_owner: spec.labels.clone(), of_worker: None },
+            labels: DesiredLabels { of_owner: spec.labels.clone(), ..DesiredLabels::default() },
             active: spec,
             staged: None,
             last_good: None,
@@ -140,6 +140,9 @@ impl Specs {
         let declared = missing_secret(spec)?;
         let (app, name) = split_declared(&spec.app, declared);
         let mut advice = format!("set one with `longshore secret put {app}/{name}`");
+        if self.is_hand_run() || (self.is_new && spec.settings.adopt.is_some()) {
+            advice += ", or take a running project's with `longshore app import`";
+        }
         // The cluster sends values only for the versions that it knows, which is certain only of the desired one.
         if self.staged.as_ref().is_some_and(|desired| !desired.spec.secrets.contains_key(declared)) {
             advice = format!("if a restore has lost version {}, apply it again; otherwise {advice}", spec.version);
@@ -328,8 +331,9 @@ impl Specs {
 
     pub(super) fn request_labels(&mut self, labels: DesiredLabels) {
         let has_changed = labels.get() != self.labels.get();
+        let was_deferred = self.labels.is_deferred && !labels.is_deferred;
         self.labels = labels;
-        if has_changed && self.has_new_labels() {
+        if was_deferred || (has_changed && self.has_new_labels()) {
             self.preparation = Preparation::default();
         }
     }

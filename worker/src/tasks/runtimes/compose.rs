@@ -61,6 +61,7 @@ use super::plan::RunPlan;
 use error::ProjectError;
 use longshore_archive::compose::{Compose, files_of_site};
 use longshore_wire::app::is_template;
+use longshore_wire::data::DataNote;
 use longshore_wire::settings::FilePermissions;
 use longshore_wire::shell::ShellRequest;
 use longshore_wire::task::{RestartPolicy, TaskSpec};
@@ -87,6 +88,9 @@ pub(crate) struct Project {
     /// The site directory, under which the archive has the images that only this site uses.
     #[serde(default)]
     pub(crate) site_dir: Option<String>,
+    /// Whether the project must not start if the archive lacks that directory.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub(crate) needs_site_dir: bool,
     has_secrets: bool,
     /// The variables whose values may contain secrets.
     secret_variables: Vec<String>,
@@ -129,6 +133,9 @@ pub(crate) struct Project {
     /// Whether the model also has the services of inactive profiles, as for an export.
     #[serde(skip)]
     has_all_profiles: bool,
+    /// The variables of the launch that an import has recovered from the hand-run project. The flow sets the others.
+    #[serde(skip)]
+    recovered: BTreeSet<String>,
 }
 
 /// What a run first does with the containers that it finds.
@@ -182,6 +189,7 @@ impl Project {
                 None => spec.settings.compose.clone(),
             },
             site_dir: None,
+            needs_site_dir: false,
             has_secrets: !spec.secrets.is_empty(),
             secret_variables: secret_variables.map(|(name, _)| name.clone()).collect(),
             stop_timeout_ms: crate::tasks::process::lifecycle::stop_timeout_ms(spec),
@@ -199,6 +207,7 @@ impl Project {
             permissions: spec.settings.permissions.clone(),
             relays: BTreeMap::new(),
             has_all_profiles: false,
+            recovered: BTreeSet::new(),
         });
         Ok(())
     }
@@ -210,7 +219,7 @@ impl Project {
         plan: &RunPlan,
         predecessor: Predecessor,
         progress: &AtomicU64,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<DataNote>, String> {
         let validate = async {
             let adapted = self.load_leniently(plan, progress).await?;
             let old = if predecessor == Predecessor::HandRun { self.find_adoptee(&plan.launch).await? } else { None };
@@ -219,7 +228,7 @@ impl Project {
                 Some(old) => Some((&old.name, self.check_adoption(&plan.launch, old, &adapted).await?)),
                 None => None,
             };
-            adapted.check_variables()?;
+            adapted.check_complete()?;
             if let Some(conflicts) = &adapted.mounts.conflicts {
                 return Err(ProjectError::ConflictingFiles(conflicts.clone()));
             }

@@ -12,6 +12,7 @@ use crate::tasks::process::lifecycle::DesiredState;
 use crate::tasks::runtimes::compose::Predecessor;
 use crate::tasks::runtimes::error::SpawnError;
 use crate::tasks::runtimes::plan::RunPlan;
+use longshore_wire::data::DataNote;
 use longshore_wire::task::TaskSpec;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -44,7 +45,7 @@ pub(crate) async fn prepare(
     (spec, is_hand_run): (TaskSpec, bool),
     context: Arc<Context>,
     pull_progress: Arc<AtomicU64>,
-) -> Result<Option<String>, PrepareError> {
+) -> Result<Option<DataNote>, PrepareError> {
     let task_dir = context.data_dir.task_dir(&spec.task);
     let (plan, _rendered_files) = plan_for_check(spec, context).await?;
     if let Some(project) = &plan.project {

@@ -11,6 +11,7 @@ use crate::tasks::guard::RenderJob;
 use crate::tasks::runtimes::docker;
 use crate::tasks::runtimes::error::SpawnError;
 use crate::users::AppUser;
+use longshore_archive::site::{ProjectEnv, link_view};
 use longshore_archive::template::{Dirs, Inputs, Node, Rendered};
 use longshore_wire::Runtime;
 use longshore_wire::task::TaskSpec;
@@ -45,8 +46,10 @@ pub(crate) fn render(
     if let Some(pattern) = spec.settings.site_pattern() {
         let resolved = pattern.resolve(&context.name.to_string(), |name| labels.get(name).flatten());
         let resolved = site_dir.insert(resolved.map_err(|error| SpawnError::Template(error.to_string()))?);
-        let view = site_view(&dir, resolved);
-        reserve::retry_on_full_disk(&dir, || longshore_archive::site::link_view(&dir, &pattern, resolved, &view))?;
+        let view = site_view(&dir, spec, resolved);
+        reserve::retry_on_full_disk(&dir, || {
+            link_view(&dir, (&pattern, resolved), ProjectEnv::of_site(&dir, resolved, &spec.settings)?, &view)
+        })?;
         dir = view;
     }
     let dirs = match spec.runtime {

@@ -54,7 +54,7 @@ pub(crate) fn task_launch_spec(
     let user = context.users.find(&spec.app)?;
     let mut launch = base_launch_spec(&Workload::from(spec), context, user)?;
     if let Some(site_dir) = &rendered.site_dir {
-        launch.dir = site_view(&launch.dir, site_dir);
+        launch.dir = site_view(&launch.dir, spec, site_dir);
     }
     if let Some(name) = &spec.settings.user {
         let app_user = match user {
@@ -179,6 +179,7 @@ pub(crate) fn draft_plan(
         project.adopt.clone_from(&rendered.adopt);
         project.is_temporary = context.is_temporary;
         project.site_dir.clone_from(&rendered.site_dir);
+        project.needs_site_dir = spec.settings.needs_site_dir();
         project.uplink = context.uplink_addresses.list();
     }
     if plan.uses_engine() {

@@ -8,7 +8,9 @@ use crate::tasks::process::blocking;
 use crate::tasks::runtimes::compose::ProjectRecord;
 use crate::tasks::setup::prepare::{PrepareError, plan_for_check};
 use longshore_wire::adoption::{Import, ProjectsReply, ProjectsRequest};
-use longshore_wire::task::RestartService;
+use longshore_wire::deployment::NO_SECRET_VALUE;
+use longshore_wire::secret::split_declared;
+use longshore_wire::task::{RestartService, TaskSpec};
 use longshore_wire::{Code, Failure, TaskId};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -37,14 +39,15 @@ impl Supervisor {
         let specs = self.summaries().await?.into_iter().flat_map(|summary| summary.startable);
         let spec = specs.filter(|spec| spec.task == task).max_by_key(|spec| (spec.revision, spec.version));
         let not_ready = || Failure::new(Code::NotReady, "the worker does not have the app yet; try again later");
-        let (spec, context) = (spec.ok_or_else(not_ready)?, std::sync::Arc::clone(&self.context));
+        let (spec, context) =
+            (without_missing_secrets(spec.ok_or_else(not_ready)?), std::sync::Arc::clone(&self.context));
         let (plan, _rendered_files) = match plan_for_check(spec, context).await {
             Ok(checked) => checked,
             Err(PrepareError::Failed(reason)) => return Err(Failure::new(Code::Conflict, reason)),
             Err(PrepareError::ArchiveLost | PrepareError::SecretsLost) => return Err(not_ready()),
         };
-        let Some(project) = &plan.project else { return Ok(Import::default()) };
-        project.import(&plan).await.map_err(|reason| Failure::new(Code::Conflict, reason))
+        let Some(project) = plan.project.clone() else { return Ok(Import::default()) };
+        project.import(plan).await.map_err(|reason| Failure::new(Code::Conflict, reason))
     }
 
     /// Restarts one service of a task's project. Returns whether that has finished; if not, it continues.
@@ -84,4 +87,13 @@ impl Supervisor {
             Err(_) => Ok(false),
         }
     }
+}
+
+/// Drops the secrets that have no value for this worker, and the variables that use them. The import recovers those.
+fn without_missing_secrets(mut spec: TaskSpec) -> TaskSpec {
+    for (declared, _) in spec.secrets.extract_if(.., |_, version| *version == NO_SECRET_VALUE) {
+        let (_, name) = split_declared(&spec.app, &declared);
+        spec.settings.env.retain(|_, template| !(template.contains("secrets") && template.contains(name)));
+    }
+    spec
 }

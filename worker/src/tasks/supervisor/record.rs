@@ -10,10 +10,11 @@ use std::io;
 use std::path::Path;
 
 /// The newest format version that this release reads and writes.
-const FORMAT_VERSION: u32 = 3;
+const FORMAT_VERSION: u32 = 4;
 /// The version for the tasks that need each feature level. An earlier release would silently ignore that level's
 /// settings, so a file that has them gets a version which that release rejects.
-const FORMAT_VERSIONS: [(u32, u32); 2] = [(level::SITE_DIRS, FORMAT_VERSION), (level::TASK_CONFIG, 2)];
+const FORMAT_VERSIONS: [(u32, u32); 3] =
+    [(level::SAFE_DEFAULTS, FORMAT_VERSION), (level::SITE_DIRS, 3), (level::TASK_CONFIG, 2)];
 pub(super) const FILE_NAME: &str = "task.json";
 /// The file that records the last stop command, as the owner's epoch and the task's revision.
 const STOP_FILE_NAME: &str = "stopped.json";

@@ -45,10 +45,7 @@ impl AppToml {
     pub(super) fn with_site(&self, site: &Site, files: &SiteFiles) -> anyhow::Result<Self> {
         let (mut new, flow) = (self.clone(), site.flow.as_str());
         if !files.files.is_empty() || !files.permissions.is_empty() {
-            new.set(&["flows", flow, "site_dir"], site.template.as_str().into())?;
-        }
-        if !files.files.is_empty() {
-            new.include(site.dir.split('/').next().unwrap_or_default())?;
+            new.set_site_dir(flow, &site.template)?;
         }
         // What has not become a secret is meant for all sites, but packing would take it for a mistake.
         for (path, file) in files.files.iter().filter(|(_, file)| !file.content.is_empty()) {
@@ -61,6 +58,10 @@ impl AppToml {
         }
         for (name, secret) in &files.secrets {
             new.append(&["flows", flow, "secrets"], name)?;
+            if let Form::FlowVariable(variable) = &secret.form {
+                new.set(&["flows", flow, "env", variable], format!("{{{{ secrets.{name} }}}}").into())?;
+                continue;
+            }
             let mut value = format!("secrets.{name}");
             if secret.form == Form::File {
                 let template = format!("{TEMPLATES_DIR}/{name}");
@@ -76,6 +77,15 @@ impl AppToml {
         AppDir::check_app_toml(&new.path, &new.document.to_string())
             .context("app.toml cannot take what this site needs")?;
         Ok(new)
+    }
+
+    fn set_site_dir(&mut self, flow: &str, template: &str) -> anyhow::Result<()> {
+        self.set(&["flows", flow, "site_dir"], template.into())?;
+        self.include(template.trim_start_matches("./").split('/').next().unwrap_or_default())
+    }
+
+    pub(super) fn has_site_dir(&self, flow: &str) -> bool {
+        self.document.get("flows").and_then(|flows| flows.get(flow)?.get("site_dir")).is_some()
     }
 
     /// Adds a directory to `include`, if the app lists the files to pack.

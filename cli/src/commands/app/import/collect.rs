@@ -7,18 +7,20 @@ use anyhow::{bail, ensure};
 use futures_util::{StreamExt as _, stream};
 use longshore_api::instances::{self, Instance, InstanceState, SkipReason};
 use longshore_api::nodes::{self, Node, NodeQuery};
-use longshore_api::tasks::{self, Differences};
+use longshore_api::tasks::{self, Differences, TaskState};
 use longshore_api::{Client, Code};
 use longshore_archive::AppDir;
 use longshore_state::Selector;
-use longshore_wire::Labels;
 use longshore_wire::site_dir::SiteDir;
+use longshore_wire::{Labels, shell_word};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Each worker runs Compose, and its answer may have a mebibyte.
 const CONCURRENT_REQUESTS: usize = 16;
+/// The label that tells the machines of one site apart.
+const MACHINE_LABEL: &str = "machine";
 /// A little more than a control node waits for the worker.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(310);
 
@@ -30,6 +32,13 @@ pub(super) struct Found {
     pub(super) offline: BTreeSet<String>,
     /// The workers for which `site_dir` yields no directory, each with the reason.
     pub(super) unresolved: Vec<(String, String)>,
+    /// The sites at which a task runs already, by their directory.
+    pub(super) running: BTreeMap<String, RunningSite>,
+}
+
+pub(super) struct RunningSite {
+    pub(super) flow: String,
+    pub(super) workers: Vec<String>,
 }
 
 /// The workers that share a site directory.
@@ -53,15 +62,19 @@ impl Site {
 
     /// Returns the differences on which all machines agree.
     pub(super) fn differences(&self) -> anyhow::Result<&Differences> {
+        let settings = |found: &Differences| {
+            let differing = Vec::from_iter(found.variables.iter().filter(|(_, variable)| variable.differs));
+            json!([differing, found.edits, found.files])
+        };
         let mut agreed: Option<&Differences> = None;
         for (node, answer) in &self.machines {
             let found = answer.as_ref().map_err(|error| anyhow::anyhow!("{}: {error:#}", node.name))?;
             let first = *agreed.get_or_insert(found);
             ensure!(
-                json!([first.edits, first.files]) == json!([found.edits, found.files]),
-                "the machines {} have different settings, but would share this directory; give each its own, as with site_dir = \"{}/{{{{ node.name }}}}\", or with a second label",
+                settings(first) == settings(found),
+                "the machines {} have different settings, but would share this directory; {}",
                 format_names(&self.workers()),
-                self.template
+                self.advise_own_dirs()
             );
         }
         Ok(agreed.expect("`collect` returns no site without machines"))
@@ -70,7 +83,29 @@ impl Site {
     pub(super) fn describe_adopted(&self) -> String {
         let (adopted, others) = (format_names(&self.adopted), format_names(&self.workers()));
         format!(
-            "{adopted} has moved in with other settings than {others} has, but they would share this directory; give each machine its own"
+            "{adopted} has moved in with other settings than {others} has, but they would share this directory; {}",
+            self.advise_own_dirs()
+        )
+    }
+
+    /// Says how each machine gets its own directory and secrets, while the other sites keep theirs.
+    fn advise_own_dirs(&self) -> String {
+        let (head, rest) = self.template.rsplit_once("{{").unwrap_or_default();
+        let (expression, tail) = rest.split_once("}}").unwrap_or_default();
+        let (label, template) = match self.pattern.label_choices().last() {
+            Some((label, Some(_))) => (label, String::new()),
+            Some(_) if expression.contains("labels") && !expression.contains('|') => {
+                let template = format!("{head}{{{{ labels.{MACHINE_LABEL} | default({}) }}}}{tail}", expression.trim());
+                (MACHINE_LABEL, format!("set site_dir = \"{template}\" in app.toml, and "))
+            }
+            _ => return "give each its own with a second label in `site_dir`".to_owned(),
+        };
+        let command = |name: &String| {
+            format!("`longshore node label {} {}`", shell_word(name), shell_word(&format!("{label}={name}")))
+        };
+        format!(
+            "to give each its own, {template}run {}",
+            Vec::from_iter(self.workers().iter().map(command)).join(" and ")
         )
     }
 
@@ -89,7 +124,9 @@ impl Site {
                 "{name} cannot get a secret for its site, because it lacks its own credential; join it with a token, {ADVICE}"
             );
             let trusted: Labels = node.labels_set.parse().unwrap_or_default();
-            for label in self.pattern.labels() {
+            let labels = sites::template_labels(node);
+            for (label, other) in self.pattern.label_choices() {
+                let label = other.filter(|_| labels.get(label).flatten().is_none()).unwrap_or(label);
                 let Some(Some(value)) = trusted.get(label) else {
                     bail!(
                         "{name} cannot get a secret for its site, because the cluster has not set its label '{label}'; use `longshore node label`, {ADVICE}"
@@ -134,6 +171,10 @@ pub(super) async fn collect(client: &Client, app: &AppDir, selector: Option<&str
                 Err(_) => {}
             }
         }
+        for (_, node, dir) in placed.iter().filter(|(task, ..)| has_run(task)) {
+            let site = RunningSite { flow: instance.flow.clone(), workers: Vec::new() };
+            found.running.entry(dir.clone()).or_insert(site).workers.push(node.name.clone());
+        }
         let wanted =
             BTreeSet::from_iter(placed.iter().filter(|(_, node, _)| selected.contains(&node.name)).map(|it| &it.2));
         for (task, node, dir) in placed.iter().filter(|(.., dir)| wanted.contains(dir)) {
@@ -165,6 +206,12 @@ pub(super) async fn collect(client: &Client, app: &AppDir, selector: Option<&str
         }
     }
     Ok(Found { sites: sites.into_values().filter(|site| !site.machines.is_empty()).collect(), ..found })
+}
+
+/// Whether a task's own project runs, or did when its worker was last seen.
+fn has_run(task: &tasks::Task) -> bool {
+    !task.hand_run
+        && (matches!(task.state, TaskState::Running | TaskState::Paused) || task::has_run_before_outage(task))
 }
 
 /// Returns the `site_dir` of an instance's flow. If it has none, chooses one by the label that tells its sites apart.

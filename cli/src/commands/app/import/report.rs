@@ -4,7 +4,7 @@ use super::collect::Site;
 use super::site::SiteFiles;
 use super::store::Writes;
 use crate::output::{self, format_names, sanitize, warn};
-use longshore_archive::site::SITE_FILE;
+use longshore_archive::site::{SITE_ENV, SITE_FILE};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -25,6 +25,8 @@ pub(super) struct SiteReport {
     workers: Vec<String>,
     /// The files that were written.
     files: Vec<String>,
+    /// What its `site.env` sets.
+    variables: Vec<String>,
     /// What its Compose file changes.
     settings: Vec<String>,
     /// The secrets that were stored, and their selector.
@@ -33,6 +35,8 @@ pub(super) struct SiteReport {
     selector: Option<String>,
     /// The files and secrets that differ from the machine's, and were not overwritten.
     kept: Vec<String>,
+    /// The variables that now come from a secret, which has no value for this site.
+    lacking: Vec<String>,
     /// The differences that only `adopt_accept` can settle.
     left: Vec<String>,
     pub(super) error: Option<String>,
@@ -44,6 +48,8 @@ impl SiteReport {
             dir: site.dir.clone(),
             workers: site.workers(),
             files: writes.files.iter().map(|(path, _)| path.clone()).collect(),
+            variables: wanted.variables.clone(),
+            lacking: wanted.lacking.clone(),
             settings: wanted.settings.iter().cloned().collect(),
             secrets: writes.secrets.iter().map(|(name, _)| name.clone()).collect(),
             selector: writes.selector.clone(),
@@ -51,6 +57,12 @@ impl SiteReport {
             left: wanted.left.clone(),
             error: None,
         }
+    }
+
+    /// Reports a site that runs already, and has got an empty directory.
+    pub(super) fn running(dir: &str, workers: &[String], writes: &Writes) -> Self {
+        let files = writes.files.iter().map(|(path, _)| path.clone()).collect();
+        Self { dir: dir.to_owned(), workers: workers.to_vec(), files, ..Self::default() }
     }
 
     pub(super) fn failed(site: &Site, error: &anyhow::Error) -> Self {
@@ -64,9 +76,10 @@ impl SiteReport {
 
     fn describe(&self, app: &str, dry_run: bool) -> Vec<String> {
         let (wrote, stored) = if dry_run { ("would write", "would store") } else { ("wrote", "stored") };
-        let content = |path: &str| match &self.settings[..] {
-            [_, ..] if path.ends_with(SITE_FILE) => format!(", for {}", self.settings.join(", ")),
-            _ => String::new(),
+        let content = |path: &str| {
+            let names = [(SITE_FILE, &self.settings), (SITE_ENV, &self.variables)];
+            let names = names.iter().find(|(file, names)| path.ends_with(file) && !names.is_empty());
+            names.map(|(_, names)| format!(", for {}", names.join(", "))).unwrap_or_default()
         };
         let selector = self.selector.as_deref().unwrap_or_default();
         let mut lines = Vec::from_iter(self.files.iter().map(|path| format!("{wrote} {path}{}", content(path))));
@@ -74,6 +87,7 @@ impl SiteReport {
         lines.extend(
             self.kept.iter().map(|it| format!("kept {it}, which differs from what the machine needs{}", content(it))),
         );
+        lines.extend(self.lacking.iter().map(|name| format!("found no value of {name}; put its secret for this site")));
         lines.extend((!self.left.is_empty()).then(|| format!("left for adopt_accept: {}", self.left.join(", "))));
         lines.extend(self.error.iter().map(|error| format!("not imported: {error}")));
         if lines.is_empty() { vec!["nothing to add".to_owned()] } else { lines }
@@ -118,11 +132,6 @@ impl Report {
             warn(Some(&format!(
                 "some differences cannot be imported; change the app to match, or accept them with `adopt_accept = {left:?}` in app.toml"
             )));
-        }
-        if self.sites.iter().any(|site| !site.secrets.is_empty()) {
-            output::message(
-                "only the imported sites use the new secrets; any other site gets the values in the app's files",
-            );
         }
         if self.dry_run {
             output::message("dry run: nothing was changed");

@@ -3,26 +3,30 @@
 //! A worker may have been stolen, so its answer is checked here: it can name only files in the site's directory, and only
 //! keys that make Compose read nothing else.
 
+use super::variables::{self, FlowSecrets, find_password, find_password_in};
 use super::yaml;
 use crate::error::CliError;
 use anyhow::{Context as _, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use longshore_api::tasks::{ComposeEdit, Differences, MountedFile};
-use longshore_archive::AppDir;
+use longshore_archive::compose::project_dir;
 use longshore_archive::credential::{
     contains_credential, is_credential, is_credential_argument, is_credential_name, readable_text,
 };
-use longshore_archive::site::SITE_FILE;
-use longshore_wire::adoption::{TEXT_KEYS, is_importable_key};
+use longshore_archive::site::{SITE_ENV, SITE_FILE};
+use longshore_archive::{AppDir, Dotenv};
+use longshore_wire::adoption::{TEXT_KEYS, is_importable_key, is_importable_variable};
 use longshore_wire::secret::check_value;
-use longshore_wire::settings::FilePermissions;
+use longshore_wire::settings::{FilePermissions, TaskSettings};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 /// A shorter password would be found in ordinary words.
 const MIN_SOUGHT_BYTES: usize = 4;
 /// The value of a secret at the sites that do not use it. A flow needs a value of each secret on every worker.
 pub(super) const UNUSED_VALUE: &str = "unset";
+const SITE_ENV_HEADING: &str = "# The variables in which this site differs from the app's .env\n";
 
 /// The user's `--secret` and `--plain`.
 pub(super) struct Choices {
@@ -39,14 +43,15 @@ impl Choices {
         Ok(Self { is_secret })
     }
 
-    fn is_secret(&self, name: &str) -> Option<bool> {
+    pub(super) fn is_secret(&self, name: &str) -> Option<bool> {
         self.is_secret.get(name).copied()
     }
 
     /// Returns the options that name no text and no file in these answers.
     pub(super) fn unused<'a>(&self, answers: impl Iterator<Item = &'a Differences>) -> impl Iterator<Item = String> {
         let mut names = BTreeSet::new();
-        for Differences { edits, files, .. } in answers {
+        for Differences { variables, edits, files, .. } in answers {
+            names.extend(variables.keys().map(String::as_str));
             names.extend(edits.iter().filter(|edit| !texts(edit).is_empty()).map(name_of));
             names.extend(files.iter().filter(|file| file.content.is_some()).map(|file| file.path.as_str()));
         }
@@ -63,6 +68,10 @@ pub(super) struct SiteFiles {
     pub(super) secrets: BTreeMap<String, Secret>,
     /// By the path of a file in the app, or the name of a rendered one.
     pub(super) permissions: BTreeMap<String, FilePermissions>,
+    /// The variables that its `site.env` sets.
+    pub(super) variables: Vec<String>,
+    /// The variables that the flow takes from a secret, for which the site has no value.
+    pub(super) lacking: Vec<String>,
     /// What the site's Compose file changes, as `SERVICE:NAME`.
     pub(super) settings: BTreeSet<String>,
     /// The entries that `adopt_accept` needs.
@@ -75,6 +84,13 @@ pub(super) struct File {
     pub(super) executable: bool,
 }
 
+impl File {
+    /// Returns a `site.env`. Even one without definitions makes the site's directory exist.
+    pub(super) fn site_env(definitions: &str) -> Self {
+        Self { content: format!("{SITE_ENV_HEADING}{definitions}").into_bytes(), executable: false }
+    }
+}
+
 #[derive(PartialEq)]
 pub(super) struct Secret {
     pub(super) value: String,
@@ -84,6 +100,9 @@ pub(super) struct Secret {
 /// How a secret reaches its container.
 #[derive(PartialEq)]
 pub(super) enum Form {
+    /// As this variable, at every site.
+    FlowVariable(String),
+    /// As a variable that only the site's own files read.
     Variable,
     File,
 }
@@ -93,12 +112,30 @@ pub(super) fn variable_of(secret: &str) -> String {
     secret.replacen("site_", "site_secret_", 1).to_uppercase()
 }
 
+/// What is the same for all sites of a flow.
+#[derive(Clone, Copy)]
+pub(super) struct Context<'a> {
+    pub(super) app: &'a AppDir,
+    pub(super) flow: &'a str,
+    pub(super) choices: &'a Choices,
+    pub(super) secrets: &'a FlowSecrets,
+}
+
 impl SiteFiles {
-    pub(super) fn new(found: &Differences, app: &AppDir, flow: &str, choices: &Choices) -> anyhow::Result<Self> {
+    pub(super) fn new(
+        found: &Differences,
+        Context { app, flow, choices, secrets }: Context<'_>,
+    ) -> anyhow::Result<Self> {
         let site = Self { left: found.left.clone(), ..Self::default() };
-        let mut builder = Builder { site, app, choices, passwords: Vec::new(), edits: Vec::new() };
+        let mut builder = Builder { site, found, app, choices, passwords: Vec::new(), edits: Vec::new() };
         found.edits.iter().try_for_each(check_keys)?;
+        if let Some(name) = found.variables.keys().find(|name| !is_importable_variable(name)) {
+            bail!("the worker has sent the variable {name:.200}, which this release cannot import");
+        }
         // A password that one variable gives away must not be written as part of another value.
+        let passwords =
+            found.variables.iter().filter(|(name, it)| it.differs && variables::is_secret(choices, name, &it.value));
+        builder.passwords.extend(passwords.map(|(_, it)| it.value.clone()).filter(|it| it.len() >= MIN_SOUGHT_BYTES));
         for edit in &found.edits {
             let texts = texts(edit);
             let secrets = texts
@@ -108,11 +145,24 @@ impl SiteFiles {
             let passwords = Vec::from_iter(secrets.map(|(_, text)| (*text).to_owned()));
             builder.passwords.extend(passwords.into_iter().filter(|text| text.len() >= MIN_SOUGHT_BYTES));
         }
+        let definitions = builder.add_variables(&app.flows[flow].settings, secrets)?;
         found.edits.iter().try_for_each(|edit| builder.add_edit(edit))?;
         for file in &found.files {
             builder.add_file(file, flow).with_context(|| format!("cannot import {:.200}", file.name))?;
         }
         let Builder { mut site, edits, .. } = builder;
+        // A project that mounts its `.env` has got the site's whole file.
+        let dotenv = project_dir(&app.flows[flow].settings.compose).join(".env");
+        let has_dotenv = found.files.iter().any(|file| {
+            dotenv == Path::new(&file.path)
+                && site
+                    .files
+                    .get(&file.path)
+                    .is_some_and(|it| file.content == Some(BASE64_STANDARD.encode(&it.content)))
+        });
+        if !definitions.is_empty() && !has_dotenv {
+            site.files.insert(SITE_ENV.to_owned(), File::site_env(&definitions));
+        }
         if !edits.is_empty() {
             site.files
                 .insert(SITE_FILE.to_owned(), File { content: yaml::write(&edits)?.into_bytes(), executable: false });
@@ -123,6 +173,7 @@ impl SiteFiles {
 
 struct Builder<'a> {
     site: SiteFiles,
+    found: &'a Differences,
     app: &'a AppDir,
     choices: &'a Choices,
     passwords: Vec<String>,
@@ -141,19 +192,68 @@ impl Builder<'_> {
         self.passwords.iter().any(|password| text.contains(password))
     }
 
+    /// Returns the definitions of the site's `site.env`.
+    fn add_variables(&mut self, settings: &TaskSettings, of_flow: &FlowSecrets) -> anyhow::Result<String> {
+        let found = self.found;
+        let has_value = |name: &String| found.variables.get(name).is_some_and(|it| !it.value.is_empty());
+        let is_new = |name: &&String| !settings.env.contains_key(*name);
+        self.site.lacking = of_flow.by_variable.keys().filter(is_new).filter(|it| !has_value(it)).cloned().collect();
+        // Those that read another come last.
+        let (mut definitions, mut derived) = (String::new(), String::new());
+        for (name, variable) in &found.variables {
+            let (value, mut lines) = (&variable.value, &mut definitions);
+            let template = if let Some(secret) = of_flow.by_variable.get(name).filter(|_| has_value(name)) {
+                if !variable.is_set_by_flow {
+                    check_value(value.as_bytes())
+                        .map_err(anyhow::Error::msg)
+                        .with_context(|| format!("cannot import {name}"))?;
+                    self.site.secrets.insert(
+                        secret.clone(),
+                        Secret { value: value.clone(), form: Form::FlowVariable(name.clone()) },
+                    );
+                }
+                *lines += &format!("# From the secret {}/{secret}\n", self.app.name);
+                format!("${{{name}}}")
+            } else if !variable.differs || settings.env.contains_key(name) || of_flow.by_variable.contains_key(name) {
+                continue;
+            } else if !self.is_secret(name, &[], value) {
+                value.replace('$', "$$")
+            } else if let Some(embedded) =
+                find_password_in(name, value, found, self.choices).filter(|_| is_credential(name, value))
+            {
+                lines = &mut derived;
+                embedded.to_template()
+            } else {
+                let secret = Secret { value: value.clone(), form: Form::Variable };
+                let secret = self.add_secret(name, "", secret).with_context(|| format!("cannot import {name}"))?;
+                self.reference(&secret)
+            };
+            *lines += &format!("{name}={}\n", Dotenv::quote(&template));
+            self.site.variables.push(name.clone());
+        }
+        Ok(definitions + &derived)
+    }
+
     fn add_edit(&mut self, edit: &ComposeEdit) -> anyhow::Result<()> {
         let (name, owner) = (name_of(edit), &edit.path[1]);
         let mut value = escape(&edit.value);
         let texts = texts(edit);
         for (index, &text) in texts.iter().enumerate() {
-            if self.is_secret(name, &texts[..index], text) {
-                let subject = if edit.value.is_array() { format!("{owner}_{name}") } else { name.to_owned() };
-                let secret = Secret { value: text.to_owned(), form: Form::Variable };
-                let secret =
-                    self.add_secret(&subject, owner, secret).with_context(|| format!("cannot import {name:.200}"))?;
-                let reference = json!(self.reference(&secret));
-                *if value.is_array() { &mut value[index] } else { &mut value } = reference;
+            if !self.is_secret(name, &texts[..index], text) {
+                continue;
             }
+            let looks_secret = is_credential_argument(&texts[..index], text) || is_credential(name, text);
+            let template = match find_password(text, self.found, self.choices).filter(|_| looks_secret) {
+                Some(embedded) => embedded.to_template(),
+                None => {
+                    let is_one_of_many = edit.value.is_array() || edit.path[0] == "configs";
+                    let subject = if is_one_of_many { format!("{owner}_{name}") } else { name.to_owned() };
+                    let secret = Secret { value: text.to_owned(), form: Form::Variable };
+                    let secret = self.add_secret(&subject, owner, secret);
+                    self.reference(&secret.with_context(|| format!("cannot import {name:.200}"))?)
+                }
+            };
+            *if value.is_array() { &mut value[index] } else { &mut value } = json!(template);
         }
         self.site.settings.insert(if edit.path.len() == 2 { describe_whole(edit) } else { format!("{owner}:{name}") });
         self.edits.push(ComposeEdit { value, ..edit.clone() });
@@ -243,6 +343,7 @@ impl Builder<'_> {
 fn check_keys(edit: &ComposeEdit) -> anyhow::Result<()> {
     let is_known = match &Vec::from_iter(edit.path.iter().map(String::as_str))[..] {
         ["services", _] => edit.value.is_null(),
+        ["configs", _, "content"] => edit.value.is_string(),
         ["services", _, key, ..] => is_importable_key(key),
         ["networks" | "volumes", _] => true,
         _ => false,
@@ -273,7 +374,7 @@ fn describe_whole(edit: &ComposeEdit) -> String {
 /// Returns the texts of an edit that may be secrets.
 fn texts(edit: &ComposeEdit) -> Vec<&str> {
     let words = edit.value.as_array().map_or(std::slice::from_ref(&edit.value), Vec::as_slice);
-    let may_be_secret = edit.path.get(2).is_some_and(|key| TEXT_KEYS.contains(&key.as_str()));
+    let may_be_secret = edit.path.get(2).is_some_and(|key| TEXT_KEYS.contains(&key.as_str()) || key == "content");
     words.iter().filter(|_| may_be_secret).map(|word| word.as_str().unwrap_or_default()).collect()
 }
 

@@ -2,11 +2,11 @@
 
 use super::app_toml::AppToml;
 use super::collect::Site;
-use super::site::{File, SiteFiles, UNUSED_VALUE};
+use super::site::{File, Form, SiteFiles, UNUSED_VALUE};
 use anyhow::{Context as _, ensure};
 use longshore_api::Client;
 use longshore_api::secrets::{self, SecretScope, SecretStored, SecretsQuery};
-use longshore_archive::site::SITE_FILE;
+use longshore_archive::site::{SITE_ENV, SITE_FILE};
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind, Write as _};
@@ -30,11 +30,18 @@ pub(super) struct Writes {
     pub(super) selector: Option<String>,
     /// The name and the value of each secret.
     pub(super) secrets: Vec<(String, String)>,
+    /// The secrets that only some sites use.
+    optional: BTreeSet<String>,
     /// The files and secrets that exist with other content.
     pub(super) kept: Vec<String>,
 }
 
 impl Writes {
+    /// Creates a site's directory, for a site that has no settings of its own.
+    pub(super) fn empty_site(dir: &str) -> Self {
+        Self { files: vec![(format!("{dir}/{SITE_ENV}"), File::site_env(""))], ..Self::default() }
+    }
+
     pub(super) const fn is_empty(&self) -> bool {
         self.files.is_empty() && self.secrets.is_empty() && self.kept.is_empty()
     }
@@ -45,6 +52,15 @@ impl<'a> Store<'a> {
         let query = SecretsQuery { app: Some(app.to_owned()), ..SecretsQuery::default() };
         let stored = client.call(secrets::LIST, []).query(&query).await?.into_iter().map(|it| (it.name, it.selector));
         Ok(Self { client, app, root, stored: stored.collect() })
+    }
+
+    /// Whether the cluster has a value of this secret for all sites.
+    pub(super) fn has_default(&self, name: &str) -> bool {
+        self.stored.contains(&(name.to_owned(), None))
+    }
+
+    pub(super) fn has_dir(&self, dir: &str) -> bool {
+        self.root.join(dir).exists()
     }
 
     /// Compares a site with what exists, and checks that the rest can be written.
@@ -80,6 +96,7 @@ impl<'a> Store<'a> {
             let planned = self.put(name, &scope, &secret.value).await?;
             if !self.stored.contains(&(name.clone(), planned.secret.selector)) {
                 writes.secrets.push((name.clone(), secret.value.clone()));
+                writes.optional.extend((!matches!(secret.form, Form::FlowVariable(_))).then(|| name.clone()));
             } else if planned.changed {
                 writes.kept.push(format!("the secret {}/{name}", self.app));
             }
@@ -106,9 +123,9 @@ impl<'a> Store<'a> {
             Ok((self.stage(content, mode).with_context(|| format!("cannot write {}", path.display()))?, path))
         });
         let staged: Vec<(_, PathBuf)> = staged.collect::<anyhow::Result<_>>()?;
-        for Writes { selector, secrets, .. } in pending {
+        for Writes { selector, secrets, optional, .. } in pending {
             for (name, value) in secrets {
-                if self.stored.insert((name.clone(), None)) {
+                if optional.contains(name) && self.stored.insert((name.clone(), None)) {
                     self.put(name, &SecretScope::default(), UNUSED_VALUE).await?;
                 }
                 self.put(name, &SecretScope { selector: selector.clone(), ..SecretScope::default() }, value).await?;

@@ -20,6 +20,10 @@ pub enum ProjectError {
     NoServices,
     #[error("service '{0}' {PROVIDER_REFUSAL}")]
     Provider(String),
+    #[error("the Compose file uses `{}`, which a worker cannot run yet; write it as a service", .0.replace('/', "."))]
+    Unadapted(String),
+    #[error("{0}: {1}")]
+    Yaml(String, longshore_input::yaml::YamlError),
     #[error("'{0}' is outside the app's directory; move it inside, or use an absolute path on the workers")]
     PathOutside(String),
     #[error("the project uses '{0}', which is not packed; add it to `include`, or take it out of `exclude`")]

@@ -1,10 +1,42 @@
 //! Checks the files that a project reads from its app.
 
 use super::{Project, ProjectError};
-use crate::compose::{entries, items};
+use crate::compose::{entries, explicit_files, items};
+use longshore_input::yaml::{self, YamlError};
+use std::collections::BTreeSet;
+use std::fs;
 use std::path::{Path, PathBuf};
 
+/// What the aliases of one Compose file may stand for. Compose needs a few seconds for that much.
+const MAX_ALIAS_BYTES: usize = 8 << 20;
+
 impl Project<'_> {
+    /// Fails if Compose would exhaust its memory on the project's files, or on those that they include or extend.
+    pub(super) fn check_yaml_limits(&self) -> Result<(), ProjectError> {
+        let mut pending = Vec::from_iter(explicit_files(&self.root, &self.files).into_iter().map(PathBuf::from));
+        let mut seen = BTreeSet::new();
+        while let Some(file) = pending.pop() {
+            // Compose reports a file that is missing or invalid.
+            let Ok(path) = self.root.join(&file).canonicalize() else { continue };
+            if !path.is_file() || !seen.insert(path.clone()) {
+                continue;
+            }
+            let Ok(bytes) = fs::read(&path) else { continue };
+            let text = longshore_input::decode_lossy(&bytes);
+            match yaml::check_limits(&text, MAX_ALIAS_BYTES) {
+                Ok(()) | Err(YamlError::Syntax(_)) => {}
+                Err(error) => return Err(ProjectError::Yaml(file.display().to_string(), error)),
+            }
+            yaml::for_each_scalar(&text, |scalar| match &Vec::from_iter(scalar.keys.iter().map(String::as_str))[..] {
+                ["include"] | ["include", "path"] | [.., "extends", "file"] => {
+                    pending.extend([file.with_file_name(&scalar.text), self.dir.join(&scalar.text)]);
+                }
+                _ => {}
+            });
+        }
+        Ok(())
+    }
+
     /// Iterates over the sources of the binds, secrets and configs, as the Compose file spells them.
     pub(super) fn mounted_sources(&self) -> impl Iterator<Item = &str> {
         let mounts = entries(&self.model["services"]).flat_map(|(_, service)| items(&service["volumes"]));

@@ -2,10 +2,10 @@
 
 use super::binds::Bind;
 use super::{Project, interpolate};
-use crate::Dotenv;
 use crate::app_toml::PackImages;
 use crate::compose::{self, entries};
-use crate::site::SITE_FILE;
+use crate::pack::collect::MAX_DEPTH;
+use crate::site::{ProjectEnv, SITE_ENV, SITE_FILE};
 use longshore_wire::site_dir::SiteDir;
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,8 +20,6 @@ const MAX_SINGLE_SITES: usize = 100;
 const SITES_PER_GROUP: usize = 25;
 /// A Compose file without any of these words leaves the images as they are.
 const IMAGE_KEYS: [&str; 6] = ["image", "profiles", "platform", "pull_policy", "extends", "include"];
-/// The names of the site's Compose file that people try, and that would be ignored.
-const MISSPELLED_FILES: [&str; 3] = ["compose.site.yml", "docker-compose.site.yaml", "docker-compose.site.yml"];
 /// The variables that a worker gives every task, and that a Compose file may use.
 const WORKER_PREFIX: &str = "LONGSHORE_";
 
@@ -91,7 +89,7 @@ impl Project<'_> {
     pub(super) fn check_sites(&self, dirs: &[String], needs: Needs<'_>) -> Result<Sites, String> {
         let mut sites = Sites::default();
         let mut single = Vec::from_iter(dirs.iter().map(String::as_str));
-        dirs.iter().try_for_each(|dir| self.check_file_names(dir))?;
+        dirs.iter().try_for_each(|dir| self.check_site_files(dir))?;
         if dirs.len() > MAX_SINGLE_SITES && !needs.paths {
             let mut grouped: Vec<&str>;
             (single, grouped) = single.iter().partition(|dir| needs.images.is_some() && self.may_change_images(dir));
@@ -112,22 +110,6 @@ impl Project<'_> {
         Ok(sites)
     }
 
-    fn check_file_names(&self, dir: &str) -> Result<(), String> {
-        let has = |name: &str| self.root.join(dir).join(name).exists();
-        if let Some(name) = MISSPELLED_FILES.iter().find(|name| has(name)) {
-            return Err(format!("{dir}/{name} would be ignored; rename it to {SITE_FILE}"));
-        }
-        // Compose ignores that variable once it is given a file.
-        let dotenv = Dotenv::read(&self.root.join(dir)).or_else(|| Dotenv::read(&self.root)).unwrap_or_default();
-        let has_variable = self.settings.env.contains_key("COMPOSE_FILE") || dotenv.defines("COMPOSE_FILE");
-        if has(SITE_FILE) && has_variable && self.settings.compose.is_empty() {
-            return Err(format!(
-                "{dir}/{SITE_FILE} cannot be combined with COMPOSE_FILE; name the files in `compose` in app.toml"
-            ));
-        }
-        Ok(())
-    }
-
     /// Whether a site may need other images than the app.
     fn may_change_images(&self, dir: &str) -> bool {
         let dir = self.root.join(dir);
@@ -136,9 +118,10 @@ impl Project<'_> {
         let reads_variables = |(_, service): (_, &Value)| {
             IMAGE_KEYS.iter().any(|key| service[key].to_string().contains('$')) || !service["profiles"].is_null()
         };
+        let has_variables = dir.join(&self.dir).join(".env").exists() || dir.join(SITE_ENV).exists();
         own.is_ok_and(|text| IMAGE_KEYS.iter().any(|key| text.contains(key)))
             || self.files.iter().cloned().chain(compose::default_files()).any(|file| replaces(&file))
-            || (dir.join(&self.dir).join(".env").exists() && entries(&self.model["services"]).any(reads_variables))
+            || (has_variables && entries(&self.model["services"]).any(reads_variables))
     }
 
     /// Checks the Compose files of several sites, merged into one project.
@@ -155,19 +138,22 @@ impl Project<'_> {
         let unwritable = |error: io::Error| format!("cannot write a temporary file: {error}");
         let temp = tempfile::tempdir().map_err(unwritable)?;
         let root = temp.path().canonicalize().map_err(unwritable)?.join("app");
-        link_view(&self.root, &self.root.join(dir), &root).map_err(unwritable)?;
+        link_view(&self.root, &self.root.join(dir), &root, 0).map_err(unwritable)?;
         if let Some(text) = text {
-            fs::remove_file(root.join(SITE_FILE))
-                .and_then(|()| fs::write(root.join(SITE_FILE), text))
-                .map_err(unwritable)?;
+            replace_file(&root, SITE_FILE.as_ref(), text.as_bytes()).map_err(unwritable)?;
+        }
+        if let Some(dotenv) = ProjectEnv::of_site(&self.root, dir, self.settings).map_err(unwritable)? {
+            replace_file(&root, &dotenv.path, &dotenv.content.0).map_err(unwritable)?;
         }
         let check = || -> Result<Sites, String> {
             let files = compose::files_of_site(&root, &self.settings.compose);
             let site = Project { root: root.clone(), site: Some(dir), files, ..self.clone() }.with_model()?;
             site.check_builds(self)?;
             site.check_env_files()?;
+            site.check_nothing_is_ignored(dir)?;
             let paths = site.packed_paths()?.into_iter().collect();
             let warnings = site.check_samples()?.into_iter().chain(site.grace_period_warnings(self));
+            let warnings = warnings.chain(site.find_misspelled_variables(self, dir));
             let pulled = images.map(|selected| site.services_to_pull(selected)).transpose()?.unwrap_or_default();
             Ok(Sites {
                 paths,
@@ -240,17 +226,32 @@ impl Project<'_> {
 }
 
 /// Creates a tree of symbolic links that shows the files of `site` in place of those of `app`.
-fn link_view(app: &Path, site: &Path, view: &Path) -> io::Result<()> {
+fn link_view(app: &Path, site: &Path, view: &Path, depth: usize) -> io::Result<()> {
     fs::create_dir(view)?;
     for name in BTreeSet::from_iter(list(app).chain(list(site))) {
         let [of_app, of_site, target] = [app, site, view].map(|dir| dir.join(&name));
-        if of_site.is_dir() && of_app.is_dir() && !of_app.is_symlink() {
-            link_view(&of_app, &of_site, &target)?;
+        if of_site.is_dir() && of_app.is_dir() && !of_app.is_symlink() && depth < MAX_DEPTH {
+            link_view(&of_app, &of_site, &target, depth + 1)?;
         } else {
             symlink(if of_site.exists() { of_site } else { of_app }, target)?;
         }
     }
     Ok(())
+}
+
+/// Writes a file of a view. Its directories stop being links first, so that nothing is written to the app.
+fn replace_file(view: &Path, path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut target = view.to_owned();
+    for name in path {
+        if let Ok(dir) = fs::read_link(&target) {
+            fs::remove_file(&target)?;
+            fs::create_dir(&target)?;
+            list(&dir).try_for_each(|name| symlink(dir.join(&name), target.join(name)))?;
+        }
+        target.push(name);
+    }
+    crate::remove(&target)?;
+    fs::write(target, content)
 }
 
 /// Returns the names in a directory, sorted.

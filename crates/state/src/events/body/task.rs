@@ -112,7 +112,10 @@ impl TaskEvent {
         };
         match transition {
             Transition::Started => {
-                event("task.started", "started").with("version", self.version).with("restarts", self.restarts)
+                let version = self.version.filter(|_| self.transition == Transition::Started);
+                let predicate =
+                    version.map_or_else(|| "started".to_owned(), |version| format!("started version {version}"));
+                event("task.started", &predicate).with("version", self.version).with("restarts", self.restarts)
             }
             Transition::Ready => event("task.ready", "is ready"),
             Transition::Paused => event("task.paused", "is paused"),

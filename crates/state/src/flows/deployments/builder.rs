@@ -107,6 +107,7 @@ impl Deployments<'_> {
             window: if uses_window { instance.window.clone() } else { None },
             trial,
             min_ready_ms: self.instances.min_ready_ms(task),
+            secrets_fit_previous_labels: self.resolver.secrets_fit_previous_labels(task),
         })
     }
 

@@ -183,6 +183,9 @@ impl<'a> ReportFilter<'a> {
                 reported.labels = None;
             }
             reported.has_exited_unexpectedly &= self.nodes.level() >= longshore_wire::level::SAFE_DEFAULTS;
+            if let Some(note) = &mut reported.data_note {
+                note.has_leftovers &= self.nodes.level() >= longshore_wire::level::SAFE_DEFAULTS;
+            }
             reported.labels.take_if(|labels| labels.len() > MAX_REPORTED_LABELS_BYTES);
             reported.refusal.take_if(|refusal| refusal.len() > MAX_REFUSAL_BYTES);
             let has_services = self.nodes.level() >= PROBLEMS;

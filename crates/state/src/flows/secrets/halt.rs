@@ -8,7 +8,7 @@ use crate::flows::secrets::resolver::SecretResolver;
 use crate::flows::tasks::Task;
 use crate::flows::verdict::Verdicts;
 use longshore_wire::deployment::Phase;
-use longshore_wire::level::VALUE_WAVES;
+use longshore_wire::level::{SAFE_DEFAULTS, VALUE_WAVES};
 use longshore_wire::secret::split_declared;
 use longshore_wire::verdict::Verdict;
 use longshore_wire::{NodeId, TaskId};
@@ -98,7 +98,14 @@ impl SecretResolver<'_> {
     /// Gives a new task the values from before those that have failed on other tasks.
     pub(crate) fn withhold_failed_values(self, instance: &Instance, task: &mut Task) {
         let Some((last, node)) = instance.secret_rollout.as_ref().zip(self.nodes.node(task.node)) else { return };
-        let ended = last.ended.get(&task.node);
+        let is_replaced =
+            |worker: NodeId| self.auth.replaced_worker(worker).is_some_and(|it| it.successor == Some(node.id));
+        // A replacement has the labels of the old machine, so it also keeps what that has kept.
+        let of_replaced = || {
+            let mut replaced = last.ended.iter().filter(|(worker, _)| is_replaced(**worker));
+            replaced.next().filter(|_| self.nodes.level() >= SAFE_DEFAULTS).map(|(_, ended)| ended)
+        };
+        let ended = last.ended.get(&task.node).or_else(of_replaced);
         let was_waiting = ended.is_some_and(|ended| ended.was_waiting);
         if self.gets_labels_in_waves(task.node)
             && (last.is_unproven() || was_waiting)

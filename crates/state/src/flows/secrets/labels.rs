@@ -2,7 +2,7 @@
 //!
 //! A task keeps each label that its templates read, and each secret value that its labels had selected, until its wave.
 
-use super::rollout::{HeldSecrets, SecretRolloutKind, ValueChange};
+use super::rollout::{HeldLabels, HeldSecrets, SecretRolloutKind, ValueChange};
 use crate::diff::changed_values;
 use crate::flows::Flows;
 use crate::flows::record::Instance;
@@ -13,7 +13,8 @@ use crate::nodes::record::Node;
 use crate::outcome::ApplyContext;
 use longshore_wire::deployment::NO_SECRET_VALUE;
 use longshore_wire::labels::LabelUse;
-use longshore_wire::level::VALUE_WAVES;
+use longshore_wire::level::{SAFE_DEFAULTS, VALUE_WAVES};
+use longshore_wire::secret::split_declared;
 use longshore_wire::task::{TaskState, TaskStatus};
 use longshore_wire::{Labels, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +53,25 @@ impl SecretResolver<'_> {
         reported.zip(self.task_labels(task)).is_some_and(|(reported, sent)| {
             let usage = self.label_use(task);
             reported.changed_items(&sent).iter().any(|name| usage.includes(name))
+        })
+    }
+
+    /// See [`Deployment::secrets_fit_previous_labels`](longshore_wire::deployment::Deployment).
+    pub(crate) fn secrets_fit_previous_labels(self, task: &Task) -> bool {
+        let reported = task.deployment_status().and_then(|reported| reported.labels.as_ref());
+        let Some((reported, node)) = reported.zip(self.nodes.node(task.node)) else { return false };
+        let Some(instance) = self.instances.get(&task.instance) else { return false };
+        let changed = reported.changed_items(&node.merged_labels());
+        if changed.is_empty() || node.supported_level() < SAFE_DEFAULTS {
+            return false;
+        }
+        let items =
+            HeldLabels::from_iter(changed.into_iter().map(|name| (name.clone(), reported.item(&name).to_owned())));
+        let previous = Node { set_labels: node.set_labels.with_items(&items).into(), ..node.clone() };
+        self.apps.declared_secrets(instance, task.running_version()).all(|declared| {
+            let (app, name) = split_declared(&task.app, declared);
+            let resolve = |node| self.secrets.resolve_newest(app, name, node, &instance.withdrawn_secrets);
+            resolve(&previous) == resolve(node)
         })
     }
 

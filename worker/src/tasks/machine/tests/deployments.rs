@@ -30,6 +30,8 @@ struct Site {
     is_slow_to_stop: bool,
     /// The error with which every preparation fails, if any.
     prepare_error: Option<&'static str>,
+    /// The labels with which a preparation fails.
+    rejected_labels: Option<&'static str>,
     /// The version of each process that was started.
     starts: Vec<u32>,
 }
@@ -52,6 +54,7 @@ fn deployment(version: u8, revision: u64) -> Deployment {
         trial: None,
         min_ready_ms: None,
         fallbacks: Vec::new(),
+        secrets_fit_previous_labels: false,
     }
 }
 
@@ -80,6 +83,7 @@ impl Site {
             day: 0,
             is_slow_to_stop: false,
             prepare_error: None,
+            rejected_labels: None,
             starts: Vec::new(),
         }
     }
@@ -111,16 +115,14 @@ impl Site {
             });
             self.machine.advance_schedule(now);
             let action = tick(&mut self.machine, now);
-            let job = self.machine.specs.prepare_jobs().next().map(|job| job.id);
+            let job = self.machine.specs.prepare_jobs().next().map(|job| (job.id, job.spec().labels));
             if action == Some(Action::Start) {
                 self.starts.push(self.machine.start_run(now).spec().version);
                 self.machine.run_mut().unwrap().record_guard_status(None, now);
-            } else if let Some(id) = job {
-                self.machine.specs.finish_preparation(
-                    id,
-                    self.prepare_error.map_or(Ok(()), |error| Err(error.into())),
-                    now,
-                );
+            } else if let Some((id, labels)) = job {
+                let rejected = self.rejected_labels.filter(|it| labels.is_some_and(|labels| labels.to_string() == *it));
+                let result = self.prepare_error.or(rejected).map_or(Ok(()), |error| Err(error.into()));
+                self.machine.specs.finish_preparation(id, result, now);
             } else if !self.is_slow_to_stop && self.machine.run().is_some_and(|run| run.stop_reason().is_some()) {
                 self.machine.finish_run(exited(143), now);
             } else {

@@ -30,17 +30,37 @@ pub(super) struct Adapted {
     pub(super) mounts: Mounts,
     pub(super) images: images::Images,
     pub(super) pulls: images::Pulls,
-    /// Describes the variables that are not set.
-    unset: Option<String>,
+    /// The value without which the project must not run.
+    missing: Option<Missing>,
     /// Set if the project adopts another one, or has done so.
     pub(super) origin: Option<Origin>,
     /// How it differs from what its files say.
     pub(super) warnings: Vec<String>,
 }
 
+/// What a project needs from its site.
+#[derive(Clone)]
+enum Missing {
+    SiteDir(String),
+    /// Describes the variables that are not set.
+    Variables(String),
+}
+
+impl From<Missing> for ProjectError {
+    fn from(missing: Missing) -> Self {
+        match missing {
+            Missing::SiteDir(dir) => Self::NoSiteDir(dir),
+            Missing::Variables(unset) => Self::Compose(unset),
+        }
+    }
+}
+
 impl Adapted {
-    pub(super) fn check_variables(&self) -> Result<(), ProjectError> {
-        self.unset.clone().map_or(Ok(()), |unset| Err(ProjectError::Compose(unset)))
+    pub(super) fn check_complete(&self) -> Result<(), ProjectError> {
+        match self.missing.clone() {
+            Some(Missing::SiteDir(dir)) => Err(ProjectError::NotImported(dir)),
+            missing => missing.map_or(Ok(()), |missing| Err(missing.into())),
+        }
     }
 }
 
@@ -48,21 +68,34 @@ impl Project {
     /// Interpolates the files, provides their images, and adapts the model. Writes nothing to the task's directory.
     pub(super) async fn load(&self, plan: &RunPlan, progress: &AtomicU64) -> Result<Adapted, ProjectError> {
         let adapted = self.load_leniently(plan, progress).await?;
-        adapted.check_variables().map(|()| adapted)
+        adapted.check_complete().map(|()| adapted)
     }
 
-    /// Like [`Project::load`], but takes unset variables as empty if there is a project to adopt, which may have values
-    /// for them. Such a model can be compared, but must not run.
+    /// Like [`Project::load`], but tolerates a missing site directory and unset variables if there is a project to adopt,
+    /// which may have those values. Such a model can be compared, but must not run.
     pub(super) async fn load_leniently(&self, plan: &RunPlan, progress: &AtomicU64) -> Result<Adapted, ProjectError> {
         self.check_not_refused(&plan.launch)?;
+        let has_adoptee = async || Ok::<_, ProjectError>(self.find_adoptee(&plan.launch).await?.is_some());
+        let lacking = self.site_dir.as_ref().filter(|_| self.needs_site_dir && !self.has_site_files(&plan.launch));
+        let site_dir = match lacking.cloned().map(Missing::SiteDir) {
+            Some(missing) if !has_adoptee().await? => return Err(missing.into()),
+            missing => missing,
+        };
         let (model, unset) = self.interpolate(&plan.launch).await?;
-        let Some(unset) = unset else { return self.adapt(plan, model, progress).await };
-        if self.find_adoptee(&plan.launch).await?.is_some()
+        let Some(missing) = site_dir.or(unset.map(Missing::Variables)) else {
+            return self.adapt(plan, model, progress).await;
+        };
+        if has_adoptee().await?
             && let Ok(adapted) = self.adapt(plan, model, progress).await
         {
-            return Ok(Adapted { unset: Some(unset), ..adapted });
+            return Ok(Adapted { missing: Some(missing), ..adapted });
         }
-        Err(ProjectError::Compose(unset))
+        Err(missing.into())
+    }
+
+    /// Whether the archive has this worker's site directory. Blocks.
+    pub(super) fn has_site_files(&self, launch: &LaunchSpec) -> bool {
+        self.site_dir.as_ref().is_some_and(|site| launch.archive_dir().join(site).is_dir())
     }
 
     pub(super) async fn adapt(
@@ -94,7 +127,7 @@ impl Project {
             warnings.extend(project.shared_name_warnings(&mounts.volumes.names, &containers));
             warnings.extend(mounts.conflicts.iter().map(|conflicts| format!("{conflicts}, so the worker's stays")));
             project.finish(&mut model, &mounts, &launch, &info);
-            Ok(Adapted { model, rules, mounts, images, pulls, origin, warnings, unset: None })
+            Ok(Adapted { model, rules, mounts, images, pulls, origin, warnings, missing: None })
         };
         longshore_spawn::spawn_blocking(adapt)
             .await

@@ -9,12 +9,16 @@
 //! never starts them beside the new ones. The old volumes and directories are only read.
 
 mod compare;
+mod copied;
 pub(super) mod copy;
+mod declared;
 mod defaults;
+mod fields;
 mod files;
 mod import;
 mod keys;
 mod leftovers;
+mod mount_options;
 mod mounts;
 mod networks;
 mod record;
@@ -22,6 +26,7 @@ mod refusals;
 mod settings;
 mod spelling;
 mod undo;
+mod variables;
 
 pub(crate) use record::Adoption;
 
@@ -39,6 +44,7 @@ use crate::budget::list_dir;
 use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::engine::{Engine, Error};
 use crate::tasks::runtimes::plan::RunPlan;
+use longshore_wire::data::DataNote;
 use record::{Original, Stage};
 use serde_json::json;
 use std::io;
@@ -59,11 +65,12 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Returns the task's note while the adoption is prepared, if there is anything to say.
-    pub(super) fn describe(&self, project: &str) -> Option<String> {
+    pub(super) fn describe(&self, project: &str) -> Option<DataNote> {
         let changes = self.changes.as_ref().map(|changes| format!(", and change {changes}"));
         let details = changes.into_iter().chain(self.leftovers.iter().map(|clause| format!("; {clause}")));
         let details: String = details.collect();
-        (!details.is_empty()).then(|| format!("will adopt project '{project}'{details}"))
+        let note = DataNote::new(format!("will adopt project '{project}'{details}"));
+        (!details.is_empty()).then_some(DataNote { has_leftovers: !self.leftovers.is_empty(), ..note })
     }
 }
 
@@ -237,11 +244,12 @@ impl Project {
     }
 
     /// Returns the task's note on an adoption that is about to be completed. Blocks.
-    pub(super) fn describe_adoption(&self) -> Option<String> {
+    pub(super) fn describe_adoption(&self) -> Option<DataNote> {
         let Adoption { project, changes, leftovers, .. } = Adoption::read(&self.dir).ok()??;
         let changes = changes.map(|changes| format!(", and changed {changes}"));
-        let leftovers: String = leftovers.iter().map(|clause| format!("; {clause}")).collect();
-        Some(format!("has adopted project '{project}'{}{leftovers}", changes.unwrap_or_default()))
+        let clauses: String = leftovers.iter().map(|clause| format!("; {clause}")).collect();
+        let note = DataNote::new(format!("has adopted project '{project}'{}{clauses}", changes.unwrap_or_default()));
+        Some(DataNote { is_of_adoption: true, has_leftovers: !leftovers.is_empty(), ..note })
     }
 
     /// Ends a trial that the new project has passed. Only a failure to record that is an error.

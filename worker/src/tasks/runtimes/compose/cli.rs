@@ -2,15 +2,17 @@
 
 use super::Project;
 use super::error::ProjectError;
-use super::model::Model;
+use super::model::{Model, Text};
 use crate::tasks::process::Process;
 use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::engine::RegistryLogin;
 use crate::tasks::runtimes::plan::{RUN_ID_VAR, RunPlan};
-use longshore_archive::compose::{Config, check};
+use longshore_archive::compose::{ComposeError, Config, check, entries, project_dir};
+use longshore_archive::interpolation::Values;
+use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
@@ -26,13 +28,9 @@ impl Project {
     /// Returns the model of the project's files with this run's variables, and describes those that are not set.
     pub(super) async fn interpolate(&self, launch: &LaunchSpec) -> Result<(Model, Option<String>), ProjectError> {
         let print_model = |extra_variables: Vec<(String, String)>| async move {
-            let mut command = self.command(launch);
-            command
-                .envs(extra_variables)
-                .args(self.has_all_profiles.then_some("--profile=*"))
-                .args(Config::args(&self.files));
-            let output = timeout(CONFIG_TIMEOUT, run(command, String::new())).await;
-            Config::parse(output.unwrap_or_else(|elapsed| Err(elapsed.into())))
+            let mut command = self.config_command(launch);
+            command.envs(extra_variables);
+            print_config(command, String::new()).await
         };
         let mut config = print_model(Vec::new()).await.map_err(|error| ProjectError::Compose(error.to_string()))?;
         if !config.unset.is_empty() {
@@ -47,19 +45,61 @@ impl Project {
         Ok((Model::parse(config.model)?, unset))
     }
 
+    /// Returns the model of the project's files with their variables left in it, and with all profiles.
+    pub(super) async fn read_uninterpolated(&self, launch: &LaunchSpec) -> Result<Value, ProjectError> {
+        let mut command = self.config_command(launch);
+        command.args(["--no-interpolate", "--no-path-resolution"]);
+        let config = print_config(command, String::new()).await;
+        Ok(config.map_err(|error| ProjectError::Compose(error.to_string()))?.model)
+    }
+
+    /// Returns the model of other files than the app's. Compose has no variables but those of `dotenvs`, or of `dir`.
+    pub(super) async fn read_foreign(&self, dir: &Path, files: &[&str], dotenvs: &[&str]) -> Option<Value> {
+        let mut command: Command = self.compose.project_command(&self.name, dir, &basic_variables()).into();
+        command.args(files.iter().map(|file| format!("--file={file}")));
+        command.args(dotenvs.iter().map(|file| format!("--env-file={file}")));
+        command.args(["--project-directory=.", "--profile=*"]).args(Config::args(&[]));
+        Some(print_config(command, String::new()).await.ok()?.model)
+    }
+
+    /// Has Compose evaluate some files like `.env`, with `environment` as its own.
+    pub(super) async fn evaluate(&self, dotenvs: &[PathBuf], environment: &Values) -> Result<Values, ProjectError> {
+        let files = Vec::from_iter(dotenvs.iter().filter(|it| it.is_file()).map(|it| Text::from(it.as_path())));
+        if files.is_empty() {
+            return Ok(Values::new());
+        }
+        let mut command: Command = self.compose.project_command(&self.name, "/".as_ref(), &basic_variables()).into();
+        command.envs(environment).args(["--env-file=/dev/null", "--file=-"]).args(Config::args(&[]));
+        let input = json!({"services": {"probe": {"image": "probe", "env_file": files}}});
+        // The error would quote a line of the file.
+        let unreadable = |_| ProjectError::UnreadableDotenv(dotenvs[0].clone());
+        let model = print_config(command, input.to_string()).await.map_err(unreadable)?.model;
+        let value = |value: &Value| Some(Text::from(value.as_str()?.to_owned()).0);
+        let defined = entries(&model["services"]["probe"]["environment"]);
+        Ok(defined.filter_map(|(name, it)| Some((name.clone(), value(it)?))).collect())
+    }
+
     /// Runs a Compose command on the adapted model. Dropping the future kills it.
     pub(super) async fn call(&self, plan: &RunPlan, model: &Model, args: &[&str]) -> Result<(), ProjectError> {
         let mut command = self.command(&plan.launch);
         command.arg("--project-directory").arg(Path::new(".").join(self.project_dir())).arg("--file=-").args(args);
         // Unlike the option, this variable is ignored by releases that lack it.
         command.env("COMPOSE_PROGRESS", "quiet").env(RUN_ID_VAR, &plan.id);
+        // Every container of the project is the task's. Compose refuses `--remove-orphans` if `.env` sets this.
+        command.env("COMPOSE_IGNORE_ORPHANS", "false");
         let input = serde_json::to_string(model).expect("a model has only strings as keys");
         check(run(command, input).await).map(drop).map_err(|error| ProjectError::Compose(error.to_string()))
     }
 
     /// Returns the directory of the first file, relative to the app.
     pub(super) fn project_dir(&self) -> &Path {
-        self.files.first().and_then(|file| Path::new(file).parent()).unwrap_or(Path::new(""))
+        project_dir(&self.files)
+    }
+
+    fn config_command(&self, launch: &LaunchSpec) -> Command {
+        let mut command = self.command(launch);
+        command.args(self.has_all_profiles.then_some("--profile=*")).args(Config::args(&self.files));
+        command
     }
 
     fn command(&self, launch: &LaunchSpec) -> Command {
@@ -87,6 +127,16 @@ impl Project {
         message = message.replace(&format!("{}/", launch.dir.display()), "./");
         if self.has_secrets { hide_lines(&rendered_text(launch), message) } else { message }
     }
+}
+
+async fn print_config(command: Command, input: String) -> Result<Config, ComposeError> {
+    let output = timeout(CONFIG_TIMEOUT, run(command, input)).await;
+    Config::parse(output.unwrap_or_else(|elapsed| Err(elapsed.into())))
+}
+
+/// Returns what the `docker` command needs to find Compose.
+fn basic_variables() -> Vec<(OsString, OsString)> {
+    std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "HOME").collect()
 }
 
 /// Returns the lines of all rendered files.

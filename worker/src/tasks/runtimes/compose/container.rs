@@ -21,6 +21,7 @@ const DEFAULT_GRACE_SECS: u64 = 10;
 pub(super) struct Container {
     pub(super) id: String,
     name: String,
+    pub(super) created: String,
     pub(super) state: State,
     /// How often the engine has applied the restart policy since the container was last started by a command.
     pub(super) restart_count: u32,
@@ -177,6 +178,11 @@ impl MountPoint {
 impl Container {
     pub(super) fn label(&self, name: &str) -> Option<&str> {
         self.config.labels.get(name).map(String::as_str)
+    }
+
+    /// Returns the items of a label that separates them by commas.
+    pub(super) fn listed_in(&self, label: &str) -> Vec<&str> {
+        self.label(label).unwrap_or_default().split(',').filter(|item| !item.is_empty()).collect()
     }
 
     pub(super) fn name(&self) -> &str {

@@ -25,6 +25,10 @@ pub(crate) enum ProjectError {
     Model(serde_json::Error),
     #[error("a rendered file has a `$`, which Compose reads as a variable; put the value in single quotes")]
     DollarInRenderedFile,
+    #[error("this version has no site directory {0}; apply one that has it, or correct the worker's labels or name")]
+    NoSiteDir(String),
+    #[error("this version has no site directory {0}; `longshore app import` creates it from the running project")]
+    NotImported(String),
     #[error("service '{0}' {PROVIDER_REFUSAL}")]
     Provider(String),
     #[error(
@@ -118,6 +122,8 @@ pub(crate) enum ProjectError {
         "`longshore dev` refuses to, because it deletes its data on exit; remove `adopt` from app.toml, or keep the data with `longshore dev --data DIR`"
     )]
     TemporaryWorker,
+    #[error("Compose cannot read {0}; `docker compose config` in its directory says why")]
+    UnreadableDotenv(PathBuf),
     #[error("this worker cannot see {0}")]
     InvisibleData(PathBuf),
     #[error("volume {0} has a driver, so it cannot be copied; keep its definition")]

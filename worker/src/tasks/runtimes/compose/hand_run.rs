@@ -12,12 +12,16 @@ use crate::data_dir::{create_private_dir, replace_file};
 use crate::tasks::runtimes::engine::{Engine, Error, PROJECT_LABEL, WORKER_LABEL};
 use longshore_archive::compose::is_system_path;
 use serde::Deserialize;
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
 const VOLUME_KEY_LABEL: &str = "com.docker.compose.volume";
 const WORKING_DIR_LABEL: &str = "com.docker.compose.project.working_dir";
+/// These two list paths, separated by commas.
+const FILES_LABEL: &str = "com.docker.compose.project.config_files";
+const DOTENVS_LABEL: &str = "com.docker.compose.project.environment_file";
 
 /// Follows the name of an old container while a new one has that.
 pub(super) const RENAMED_SUFFIX: &str = "-before-longshore";
@@ -225,6 +229,22 @@ impl HandRun {
 
     pub(super) fn working_dir(&self) -> Option<&Path> {
         self.containers.iter().find_map(|container| container.label(WORKING_DIR_LABEL)).map(Path::new)
+    }
+
+    /// Returns the files with which the project was started, as far as they still exist.
+    pub(super) fn dotenvs(&self) -> Vec<PathBuf> {
+        let Some(dir) = self.working_dir() else { return Vec::new() };
+        let named = self.containers.iter().map(|it| it.listed_in(DOTENVS_LABEL)).find(|named| !named.is_empty());
+        named.unwrap_or_else(|| vec![".env"]).iter().map(|file| dir.join(file)).filter(|it| it.is_file()).collect()
+    }
+
+    /// Returns the project's model as its files have it today, if they are still on the machine.
+    pub(super) async fn read_files(&self, project: &Project) -> Option<Value> {
+        let newest = self.containers.iter().filter(|it| it.is_replica()).max_by_key(|it| &it.created)?;
+        let (files, dotenvs) = (newest.listed_in(FILES_LABEL), newest.listed_in(DOTENVS_LABEL));
+        let dir =
+            self.working_dir().filter(|dir| !files.is_empty() && files.iter().all(|it| dir.join(it).is_file()))?;
+        project.other(&self.name).read_foreign(dir, &files, &dotenvs).await
     }
 
     /// Finds the data that plain Compose would give to a mount which no container has: by key, name or relative path.

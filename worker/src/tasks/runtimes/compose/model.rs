@@ -9,7 +9,7 @@ use longshore_wire::data::is_default;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 type Keys = Map<String, Value>;
 pub(super) type Labels = BTreeMap<String, String>;
@@ -134,6 +134,15 @@ pub(super) struct Resource {
     other: Keys,
 }
 
+/// A secret or a config in one service.
+pub(super) struct ServiceFile<'a> {
+    pub(super) key: &'a str,
+    pub(super) target: PathBuf,
+    /// The entry in the service's list.
+    pub(super) item: &'a Value,
+    pub(super) definition: &'a Resource,
+}
+
 /// A string as Compose understands it. In a model, each of its `$` is doubled.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
@@ -180,15 +189,20 @@ impl Model {
         if let Some(mount) = service.volumes.iter().find(|mount| mount.target.as_path() == target) {
             return self.path_of(mount);
         }
-        for (key, definitions, dir) in [("secrets", &self.secrets, "/run/secrets"), ("configs", &self.configs, "/")] {
-            for item in items(service.get(key)) {
-                let source = item["source"].as_str()?;
-                if Path::new(dir).join(item["target"].as_str().unwrap_or(source)) == target {
-                    return definitions.get(source)?.file.as_ref().map(Text::as_path);
-                }
-            }
-        }
-        None
+        let file = self.files_of(service).find(|file| file.target == target)?;
+        file.definition.file.as_ref().map(Text::as_path)
+    }
+
+    /// Iterates over the secrets and the configs of a service.
+    pub(super) fn files_of<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = ServiceFile<'a>> {
+        let kinds = [("secrets", &self.secrets, "/run/secrets"), ("configs", &self.configs, "/")];
+        kinds.into_iter().flat_map(move |(kind, definitions, dir)| {
+            items(service.get(kind)).iter().filter_map(move |item| {
+                let key = item["source"].as_str()?;
+                let target = Path::new(dir).join(item["target"].as_str().unwrap_or(key));
+                Some(ServiceFile { key, target, item, definition: definitions.get(key)? })
+            })
+        })
     }
 
     /// Whether another service waits for this one to complete.

@@ -42,7 +42,7 @@ struct RunningPreparation {
 
 enum Prepared {
     /// The specification can start. The text says what an adoption would change.
-    Startable(Option<String>),
+    Startable(Option<DataNote>),
     /// The current run renders the same with the new labels, and need not restart.
     Unchanged,
 }
@@ -109,7 +109,7 @@ impl DeploymentDriver {
                 Err(oneshot::error::TryRecvError::Empty) => return true,
                 Ok(Ok(Prepared::Unchanged)) => machine.keep_run(*id),
                 Ok(Ok(Prepared::Startable(note))) => {
-                    self.note = note.map(DataNote::new);
+                    self.note = note;
                     machine.specs.finish_preparation(*id, Ok(()), now);
                 }
                 Ok(Err(PrepareError::Failed(reason))) => {

@@ -24,6 +24,7 @@ impl Fixture {
         let trial = Some(Trial { deadline_ms: 60_000, only_adoption: false });
         let deployment = Deployment {
             fallbacks: Vec::new(),
+            secrets_fit_previous_labels: false,
             spec,
             attempt: 1,
             restart_revision: 0,

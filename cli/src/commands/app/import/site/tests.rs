@@ -2,14 +2,33 @@
 
 use super::*;
 use std::fs;
+use std::io::BufRead as _;
 
 fn import(edits: Value, files: Value, options: (&[&str], &[&str])) -> anyhow::Result<SiteFiles> {
+    import_with(&[], edits, files, options, true)
+}
+
+/// `is_first` says that no site has moved in yet.
+fn import_with(
+    variables: &[(&str, &str)],
+    edits: Value,
+    files: Value,
+    options: (&[&str], &[&str]),
+    is_first: bool,
+) -> anyhow::Result<SiteFiles> {
+    let variable = |(name, value): &(&str, &str)| {
+        (name.to_string(), json!({"value": value, "differs": true, "is_set_by_flow": false}))
+    };
+    let variables = Value::from_iter(variables.iter().map(variable));
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("app.toml"), "name = 'shop'\nruntime = 'compose'\n[flows.main]\nadopt = 'shop'").unwrap();
-    let found = json!({"project": "shop", "has_adopted": false, "edits": edits, "files": files, "left": [], "has_own_credential": true});
+    let found = json!({"project": "shop", "has_adopted": false, "variables": variables, "edits": edits, "files": files, "left": [], "has_own_credential": true});
     let [secret, plain] = [options.0, options.1].map(|names| Vec::from_iter(names.iter().map(ToString::to_string)));
     let choices = Choices::new(&secret, &plain).unwrap();
-    SiteFiles::new(&serde_json::from_value(found).unwrap(), &AppDir::read(dir.path()).unwrap(), "main", &choices)
+    let (found, app) = (serde_json::from_value(found).unwrap(), AppDir::read(dir.path()).unwrap());
+    let mut secrets = FlowSecrets::default();
+    secrets.add_common(&[&found], (&app.flows["main"].settings, &choices), |_| !is_first);
+    SiteFiles::new(&found, Context { app: &app, flow: "main", choices: &choices, secrets: &secrets })
 }
 
 fn edit(path: &str, value: Value) -> Value {
@@ -80,4 +99,41 @@ fn a_worker_can_name_nothing_outside_its_sites_directory() {
     }
     let nested = json!([edit("services/web/labels", json!("a")), edit("services/web/labels/a", json!("a"))]);
     assert!(import(nested, json!([]), (&[], &[])).is_err());
+}
+
+#[test]
+fn a_password_becomes_one_secret_for_its_variable_wherever_else_it_occurs() {
+    let variables = [("DB_PASSWORD", "shop"), ("A_URL", "pg://shop:shop@db/shop"), ("VAT", "7"), ("NOTE", "5$ \"a\"")];
+    let edits = json!([
+        edit("services/db/environment/PGPASSWORD", json!("shop")),
+        edit("services/web/environment/DSN", json!("pg://ro:shop@db")),
+    ]);
+    let import = |is_first| import_with(&variables, edits.clone(), json!([]), (&[], &[]), is_first).unwrap();
+    let definitions =
+        |site: &SiteFiles| Vec::from_iter(site.files[SITE_ENV].content.lines().skip(1).map(Result::unwrap));
+    let others = [r#"NOTE="5$$ \"a\"""#, "VAT=7", r#"A_URL="pg://shop:${DB_PASSWORD}@db/shop""#];
+
+    let first = import(true);
+    assert_eq!(Vec::from_iter(first.secrets.keys()), ["db_password"]);
+    assert_eq!(definitions(&first)[..2], ["# From the secret shop/db_password", r#"DB_PASSWORD="${DB_PASSWORD}""#]);
+    assert_eq!(definitions(&first)[2..], others);
+    assert!(
+        compose_file(&first).contains(r#"PGPASSWORD: "${DB_PASSWORD}""#)
+            && compose_file(&first).contains("ro:${DB_PASSWORD}@db")
+    );
+
+    let later = import(false);
+    assert_eq!(Vec::from_iter(later.secrets.keys()), ["site_db_password"]);
+    assert!(definitions(&later)[0].starts_with("DB_PASSWORD=\"${SITE_SECRET_DB_PASSWORD:?"));
+    assert_eq!(
+        (&definitions(&later)[1..], compose_file(&later)),
+        (&others.map(String::from)[..], compose_file(&first))
+    );
+}
+
+#[test]
+fn a_worker_can_set_no_variable_of_compose() {
+    for name in ["COMPOSE_FILE", "A\nB", ""] {
+        assert!(import_with(&[(name, "/etc/passwd")], json!([]), json!([]), (&[], &[]), true).is_err(), "{name}");
+    }
 }

@@ -61,3 +61,21 @@ fn result_of_a_preparation_with_earlier_labels_is_ignored() {
     tick(&mut machine, 20_000);
     assert_eq!((stop_deadlines(&machine), machine.specs.prepare_jobs().count()), (None, 1));
 }
+
+#[test]
+fn labels_that_fail_hold_back_only_the_secret_values_that_they_select() {
+    for (fits, version) in [(true, 9), (false, 2)] {
+        let deploy = |revision, labels, version| {
+            let mut deployment = with_labels(revision, labels);
+            deployment.secrets = [("db".to_owned(), version)].into();
+            deployment.spec.secrets.clone_from(&deployment.secrets);
+            Deployment { secrets_fit_previous_labels: fits, ..deployment }
+        };
+        let mut site = Site::running(deploy(1, "printer=1", 2));
+        site.rejected_labels = Some("rack=7");
+        site.deploy(deploy(5, "rack=7", 2));
+        site.deploy(deploy(9, "rack=7", 9));
+        assert_eq!((site.progress().secrets["db"], labels_of_run(&site).as_str()), (version, "printer=1"));
+        assert_eq!(site.progress().secrets_change.unwrap().phase, Phase::PrepareFailed);
+    }
+}

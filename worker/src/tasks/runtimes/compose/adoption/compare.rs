@@ -5,21 +5,28 @@ use super::defaults::Defaults;
 use super::mounts::{OldMount, find_added_mounts};
 use super::networks::Networks;
 use super::settings::{Change, Inspected, Settings};
-use super::{files, spelling};
+use super::{declared, fields, files, spelling};
 use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::compose::Project;
 use crate::tasks::runtimes::compose::adapt::Adapted;
 use crate::tasks::runtimes::compose::cli::rendered_text;
 use crate::tasks::runtimes::compose::container::Container;
 use crate::tasks::runtimes::compose::difference::{Comparison, Difference, Kind, Remedy};
+use crate::tasks::runtimes::compose::error::ProjectError;
 use crate::tasks::runtimes::compose::hand_run::{Copies, HandRun};
 use crate::tasks::runtimes::compose::images::has_same_content;
+use crate::tasks::runtimes::compose::model::Model;
 use crate::tasks::runtimes::engine::{Error, PROJECT_LABEL, elements};
 use longshore_archive::Dotenv;
 use longshore_wire::adoption::Edit;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+
+/// The last version of the engine's API that tells a chosen MAC address from an assigned one.
+const LAST_API_WITH_MAC_ADDRESS: u32 = 51;
+/// The profile of the services that a site does not run. Compose 2.26 cannot remove an entry of `depends_on`.
+const UNUSED_PROFILE: &str = "not-at-this-site";
 
 impl Project {
     /// Returns the differences that `adopt_accept` does not name.
@@ -28,24 +35,26 @@ impl Project {
         launch: &LaunchSpec,
         old: &HandRun,
         (new, copies): (&Adapted, &Copies),
-    ) -> Result<Comparison, Error> {
+    ) -> Result<Comparison, ProjectError> {
         let mut found = Comparison::default();
         let neighbours = self.find_neighbours(old, new, copies).await?;
         for difference in neighbours.into_iter().chain(files::find_other_disks(old, copies, &new.mounts.data)) {
             found.add_unimportable(difference);
         }
         let services = Services {
+            project: self,
             launch,
+            declared: old.read_files(self).await.and_then(|json| Model::parse(json).ok()),
             old,
             new,
             networks: Networks { old, new: &new.model, existing: self.engine.get("/networks").call().await? },
             project_dir: launch.dir.join(self.project_dir()),
-            accepted: &self.adopt_accept,
         };
         let mut defaults = Defaults::new(&self.engine, launch, new);
         for container in old.containers.iter().filter(|container| container.is_replica()) {
             if new.model.services.contains_key(container.service()) {
                 services.compare(container, &self.inspect(old, container, &mut defaults).await?, &mut found);
+                self.compare_copied_files(launch, (container, new), &mut found).await?;
             } else if container.may_run() || !old.is_running() {
                 let remedies = services.add(container, &self.inspect(old, container, &mut defaults).await?);
                 found.add(Difference::new(Kind::Service, container.service(), ""), remedies);
@@ -58,13 +67,26 @@ impl Project {
         Ok(found)
     }
 
+    /// Returns the value that the flow's `env` gives a variable.
+    pub(super) fn flow_value<'a>(&self, launch: &'a LaunchSpec, variable: &str) -> Option<&'a String> {
+        launch.variables.0.get(variable).filter(|_| !self.recovered.contains(variable))
+    }
+
     async fn inspect(
         &self,
         old: &HandRun,
         container: &Container,
         defaults: &mut Defaults<'_>,
     ) -> Result<Inspected, Error> {
-        let mut container = self.engine.get(&format!("/containers/{}/json", container.id)).call().await?;
+        let path = format!("/containers/{}/json", container.id);
+        let mut container = self.engine.get(&path).call().await?;
+        if !spelling::is_on_podman(&container) {
+            let version = self.engine.get("/version").call().await?;
+            let minor = version["ApiVersion"].as_str().and_then(|it| it.strip_prefix("1.")?.parse().ok());
+            let minor = minor.unwrap_or(u32::MAX).min(LAST_API_WITH_MAC_ADDRESS);
+            let mut earlier = self.engine.get(&format!("/v1.{minor}{path}")).call().await?;
+            container["Config"]["MacAddress"] = earlier["Config"]["MacAddress"].take();
+        }
         // Compose names the service whose namespace a container shares, and the engine names its container.
         for name in ["IpcMode", "NetworkMode", "PidMode"] {
             let mode = &mut container["HostConfig"][name];
@@ -114,13 +136,15 @@ impl Project {
 
 /// The services of both projects. Its methods block.
 struct Services<'a> {
+    project: &'a Project,
     launch: &'a LaunchSpec,
+    /// The old project as its files have it, if they are still on the machine.
+    declared: Option<Model>,
     old: &'a HandRun,
     new: &'a Adapted,
     networks: Networks<'a>,
     /// The directory to which the paths of the app's project are relative.
     project_dir: PathBuf,
-    accepted: &'a [String],
 }
 
 impl Services<'_> {
@@ -151,7 +175,18 @@ impl Services<'_> {
 
     fn compare_settings(&self, container: &Container, old: &Inspected, found: &mut Comparison) {
         let name = container.service();
-        let service = &self.new.model.services.get(name).map(spelling::service).unwrap_or_default();
+        let mut service = self.new.model.services.get(name).map(spelling::service).unwrap_or_default();
+        self.read_seccomp_profile(&mut service);
+        let service = &service;
+        for difference in declared::compare(name, &old.container, self.declared.as_ref(), &self.new.model) {
+            found.add_unimportable(difference);
+        }
+        // Podman has many fields of its own, which it fills with defaults.
+        if !spelling::is_on_podman(&old.container) {
+            for field in fields::find_unknown(&old.container, &old.defaults["Bare"]) {
+                found.add_unimportable(Difference::new(Kind::Setting, field, name));
+            }
+        }
         let image = self.new.images.get(name).unwrap_or(&Value::Null);
         let network_edits = &self.networks.keep(name, &old.container);
         for network in self.networks.find_left(container) {
@@ -172,11 +207,21 @@ impl Services<'_> {
         }
     }
 
+    /// Replaces the path of a seccomp profile by its content, as Compose does.
+    fn read_seccomp_profile(&self, service: &mut Value) {
+        for option in service.get_mut("security_opt").and_then(Value::as_array_mut).into_iter().flatten() {
+            let path = option.as_str().and_then(|it| it.strip_prefix("seccomp")?.get(1..));
+            if let Some(profile) = path.and_then(|path| std::fs::read_to_string(self.project_dir.join(path)).ok()) {
+                *option = json!(format!("seccomp={profile}"));
+            }
+        }
+    }
+
     /// Whether a variable has this value from `app.toml`: by its `env`, or by a file that it renders.
     fn is_intended(&self, variable: &str, value: &Value, rendered: &str) -> bool {
         let Some(value) = value.as_str() else { return false };
         let mut lines = rendered.lines().filter_map(|line| line.split_once('='));
-        self.launch.variables.0.get(variable).is_some_and(|it| it == value)
+        self.project.flow_value(self.launch, variable).is_some_and(|it| it == value)
             || lines.any(|(key, text)| key.trim() == variable && text.contains(value))
     }
 
@@ -193,7 +238,7 @@ impl Services<'_> {
         let name = container.service();
         let mut own = Comparison::default();
         self.compare_mounts(container, &mut own);
-        own.remove_accepted(self.accepted);
+        own.remove_accepted(&self.project.adopt_accept);
         self.compare_settings(container, inspected, &mut own);
         let key = |key, value| Edit::merge(&["services", name, key], value);
         let mut edits = vec![key("image", json!(container.config.image))];
@@ -230,10 +275,11 @@ impl Services<'_> {
                 found.add_unimportable(difference);
                 continue;
             }
-            let mut edits = vec![Edit::replace(&["services", name], Value::Null)];
-            for (dependent, service) in &model.services {
-                if service.depends_on.contains_key(name) && has_container(dependent) {
-                    edits.push(Edit::replace(&["services", dependent, "depends_on", name], Value::Null));
+            let mut edits = vec![Edit::replace(&["services", name, "profiles"], json!([UNUSED_PROFILE]))];
+            for (dependent, service) in model.services.iter().filter(|(dependent, _)| has_container(dependent)) {
+                if let Some(dependency) = service.depends_on.get(name) {
+                    let optional = json!({"condition": dependency.condition, "required": false});
+                    edits.push(Edit::merge(&["services", dependent, "depends_on", name], optional));
                 }
             }
             found.add(difference, edits);

@@ -31,7 +31,7 @@ impl<'a> Defaults<'a> {
         Self { engine, worker: worker_id(&launch.dir), image: image.unwrap_or(&Value::Null), of_docker: None }
     }
 
-    /// Returns those that apply to a container.
+    /// Returns those that apply to a container. On Docker, `Bare` has the whole description of one that sets nothing.
     pub(super) async fn of(&mut self, container: &Value) -> Result<Value, Error> {
         if is_on_podman(container) {
             return Ok(of_podman(container));
@@ -49,7 +49,11 @@ impl<'a> Defaults<'a> {
         let host = json!({"Memory": 1 << 30, "AutoRemove": true});
         let labels = json!({PROJECT_LABEL: NO_PROJECT, WORKER_LABEL: self.worker});
         let config = json!({"Image": self.image["Id"], "Labels": labels, "HostConfig": host});
-        Ok(of_docker(&self.engine.inspect_unstarted(config).await?["HostConfig"]))
+        let mut bare = self.engine.inspect_unstarted(config).await?;
+        bare["HostConfig"]["AutoRemove"] = json!(false);
+        let mut defaults = of_docker(&bare["HostConfig"]);
+        defaults["Bare"] = bare;
+        Ok(defaults)
     }
 }
 

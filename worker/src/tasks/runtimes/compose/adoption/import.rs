@@ -2,38 +2,53 @@
 
 use super::{Adoption, files, unrecorded};
 use crate::budget::list_dir;
+use crate::tasks::archives::view_dir;
+use crate::tasks::process::launch_spec::LaunchSpec;
 use crate::tasks::runtimes::compose::Project;
 use crate::tasks::runtimes::compose::adapt::Adapted;
 use crate::tasks::runtimes::compose::difference::{MountedPath, Remedy};
 use crate::tasks::runtimes::compose::error::ProjectError;
 use crate::tasks::runtimes::compose::hand_run::HandRun;
 use crate::tasks::runtimes::plan::RunPlan;
-use longshore_archive::site::SITE_FILE;
+use longshore_archive::Dotenv;
+use longshore_archive::credential::is_credential;
+use longshore_archive::site::{ProjectEnv, SITE_FILE, link_with_dotenv};
 use longshore_wire::adoption::{Edit, Import, MAX_IMPORT_BYTES, MountedFile};
 use longshore_wire::settings::FilePermissions;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 
 impl Project {
-    /// Compares the project that the task would adopt with the app. The site's own Compose file is left out, so that the
-    /// result can take its place. An error has become a message without secrets.
-    pub(crate) async fn import(&self, plan: &RunPlan) -> Result<Import, String> {
-        let mut plain = self.clone();
+    /// Compares the project that the task would adopt with the app. The site's own Compose file and variables are left
+    /// out, so that the result can take their place. An error has become a message without secrets.
+    pub(crate) async fn import(&self, mut plan: RunPlan) -> Result<Import, String> {
+        let mut plain = Self { needs_site_dir: false, ..self.clone() };
         plain.files.pop_if(|file| file == SITE_FILE);
-        Box::pin(plain.describe_site(plan)).await.map_err(|error| self.redact(&plan.launch, error.to_string()))
+        let described = Box::pin(plain.describe_site(&mut plan)).await;
+        described.map_err(|error| plain.redact(&plan.launch, error.to_string()))
     }
 
-    async fn describe_site(&self, plan: &RunPlan) -> Result<Import, ProjectError> {
+    /// Gives the project and its plan the recovered variables, and then compares them.
+    async fn describe_site(&mut self, plan: &mut RunPlan) -> Result<Import, ProjectError> {
         let is_adopting = Adoption::read(&self.dir).map_err(unrecorded)?.is_some();
         let Some(old) = self.find_adoptee(&plan.launch).await?.filter(|_| !is_adopting) else {
             return Ok(Import { has_adopted: is_adopting || self.has_adopted(), ..Import::default() });
         };
+        let dotenv = self.use_dotenv_of_app(&mut plan.launch)?;
+        let variables = self.recover_variables(&plan.launch, &old, &dotenv).await?;
+        for (name, variable) in variables.iter().filter(|(_, variable)| variable.differs) {
+            plan.launch.variables.0.insert(name.clone(), variable.value.clone());
+            self.recovered.insert(name.clone());
+            self.secret_variables.extend(is_credential(name, &variable.value).then(|| name.clone()));
+        }
+        self.use_dotenv_of_app(&mut plan.launch)?;
         let (new, activated) = self.model_with_running_profiles(plan, &old).await?;
         let copies = old.data_to_copy(&new, self.project_dir())?;
-        let mut import = Import { project: Some(old.name.clone()), ..Import::default() };
+        let mut import = Import { project: Some(old.name.clone()), variables, ..Import::default() };
         import.edits.extend(activated.iter().map(|name| Edit::replace(&["services", name, "profiles"], Value::Null)));
         for remedy in self.compare(&plan.launch, &old, (&new, &copies)).await?.into_remedies() {
             match remedy {
@@ -43,6 +58,22 @@ impl Project {
             }
         }
         Ok(import)
+    }
+
+    /// Moves a launch to a view whose `.env` lacks the site's `site.env`, and takes the launch's variables in its place.
+    /// So no recovered value is written to disk. Returns the `.env` without those. Blocks.
+    fn use_dotenv_of_app(&self, launch: &mut LaunchSpec) -> Result<Dotenv, ProjectError> {
+        let archive = launch.archive_dir();
+        let ProjectEnv { path, content } = ProjectEnv::read(&archive, self.site_dir.as_deref(), &self.files);
+        let defined = BTreeSet::from_iter(content.names());
+        let inherited =
+            launch.variables.0.keys().filter(|it| self.recovered.contains(*it) || defined.contains(it.as_str()));
+        let merged = content.merge(&Dotenv::default(), inherited.map(String::as_str));
+        let view = view_dir(&archive, &format!("import:{}:{:?}:{}", self.name, self.site_dir, merged.text()));
+        link_with_dotenv(&launch.dir, ProjectEnv { path, content: merged }, &view)
+            .map_err(|error| ProjectError::io("link the app's files", error))?;
+        launch.dir = view;
+        Ok(content)
     }
 
     /// Loads the project with those services of inactive profiles that the old project runs, and names them.

@@ -4,7 +4,9 @@ use super::spelling::{NETWORK_KEYS, text};
 use crate::tasks::runtimes::compose::difference::Kind;
 use crate::tasks::runtimes::engine::NO_SELINUX_LABEL;
 use jiff::SignedDuration;
+use longshore_archive::compose::items;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 /// These keep the log on the machine, as Longshore's default does.
 pub(super) const LOCAL_LOG_DRIVERS: [&str; 2] = ["json-file", "local"];
@@ -67,28 +69,36 @@ pub(super) fn normalize(key: &str, item: &Value, is_on_podman: bool) -> Option<S
         "cpus" => format!("{:.2}", item_text.parse::<f64>().unwrap_or_default()),
         // Podman does not describe a device's permissions.
         "devices" if is_on_podman => Vec::from_iter(item_text.split(':').take(2)).join(":"),
-        "gpus" => "requested".to_owned(),
+        "gpus" => device_request(item),
         // Podman splits the words of a health check anew.
         "healthcheck/test" => item_text.replace('\0', " "),
         "healthcheck/interval" | "healthcheck/timeout" | "healthcheck/start_period" | "healthcheck/start_interval" => {
             duration().as_millis().to_string()
         }
         // The engine has the id of the container whose namespace another shares, and Compose has a name.
-        "ipc" | "network_mode" | "pid" if item_text.contains(':') => "shared".to_owned(),
+        "ipc" | "network_mode" | "pid" if item_text.starts_with("container:") => "shared".to_owned(),
         // The other modes are compared as networks.
-        "network_mode" if item_text != "host" => return None,
+        "network_mode" if item_text != "host" && !item_text.starts_with("service:") => return None,
         "logging/driver" if LOCAL_LOG_DRIVERS.contains(&item_text.as_str()) => return None,
         "pids_limit" if item_text == "-1" => return None,
-        // Longshore and the engine add the first of these, and Compose turns the second into other settings.
-        "security_opt" if [NO_SELINUX_LABEL, "systempaths=unconfined"].contains(&pair.as_str()) => return None,
-        "security_opt" if is_seccomp_profile(item) => "seccomp".to_owned(),
+        // Longshore and the engine add this.
+        "security_opt" if pair == NO_SELINUX_LABEL => return None,
+        "security_opt" if is_seccomp_profile(item) => item_text.split_whitespace().collect(),
         "dns" | "extra_hosts" | "ipv6_address" | "link_local_ips" | "mac_address" | "security_opt" => pair,
         "stop_grace_period" => duration().as_secs().to_string(),
         // Podman gives a signal's number.
         "stop_signal" if is_on_podman => signal_number(&item_text)?.to_string(),
+        "umask" => u32::from_str_radix(item_text.trim_start_matches("0o"), 8).map_or(item_text, |it| it.to_string()),
         "ulimits" if !item.is_object() => text(&json!({"soft": item, "hard": item})),
         _ => item_text,
     })
+}
+
+/// Describes which devices are requested. Compose adds the capability `gpu`, and the engine picks the driver.
+fn device_request(request: &Value) -> String {
+    let sorted = |key: &str| BTreeSet::from_iter(items(&request[key]).iter().map(text).filter(|it| it != "gpu"));
+    let count = text(&request["count"]).parse::<u32>().ok().filter(|count| *count > 0);
+    format!("{count:?} {:?} {:?} {}", sorted("device_ids"), sorted("capabilities"), text(&request["options"]))
 }
 
 /// Linux's number for a signal's name or number. Returns `None` for a real-time signal, whose number varies.

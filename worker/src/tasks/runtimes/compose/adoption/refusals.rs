@@ -20,8 +20,7 @@ impl Project {
     /// Records the outcome of a comparison.
     pub(super) fn record_refusal(&self, launch: &LaunchSpec, is_refused: bool) -> Result<(), ProjectError> {
         let Some((dir, file)) = self.refusal_paths(launch) else { return Ok(()) };
-        let has_site_files = self.site_dir.as_ref().is_some_and(|site| launch.archive_dir().join(site).exists());
-        let result = match (is_refused, has_site_files) {
+        let result = match (is_refused, self.has_site_files(launch)) {
             (true, _) => create_private_dir(&dir).and_then(|()| replace_file(&file, b"")),
             (false, true) => fs::remove_file(file),
             (false, false) => fs::remove_dir_all(dir),

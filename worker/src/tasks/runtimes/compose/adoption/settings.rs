@@ -43,7 +43,12 @@ type Values = BTreeMap<String, BTreeSet<String>>;
 impl Settings<'_> {
     pub(super) fn compare(&self) -> Vec<Change> {
         let old = describe(&self.old.container);
-        let defaults = [&self.old.image, self.image, &self.old.defaults].map(describe);
+        let mut defaults = [&self.old.image, self.image, &self.old.defaults].map(describe);
+        // The engine uses an image's command only with that image's entrypoint.
+        let has_own_entrypoint = is_set(&old["entrypoint"]) && old["entrypoint"] != defaults[0]["entrypoint"];
+        if (has_own_entrypoint && !self.old.image.is_null()) || is_set(&self.service["entrypoint"]) {
+            defaults.iter_mut().for_each(|it| it["command"] = Value::Null);
+        }
         let mut changes = Vec::new();
         for (key, value) in &old {
             for entry in self.changed_entries(key, value, defaults.each_ref().map(|it| &it[key])) {
@@ -115,7 +120,7 @@ impl Settings<'_> {
             // Those of a remote driver may hold a token.
             "logging/driver" | "logging/options" => Vec::new(),
             // The engine does not describe these as a Compose file would have to.
-            "links" => Vec::new(),
+            "links" | "volumes/options" => Vec::new(),
             "security_opt" if items(&old[key]).iter().any(keys::is_seccomp_profile) => Vec::new(),
             "ipc" | "pid" if text(&old[key]).starts_with("container:") => Vec::new(),
             _ => {

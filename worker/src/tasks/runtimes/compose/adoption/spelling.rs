@@ -1,6 +1,7 @@
 //! Describes a container as a Compose service, and gives a service of a model the same spelling: literal texts, and the
 //! short syntax. An adoption compares every key of that description. Does no IO.
 
+use super::mount_options;
 use crate::tasks::runtimes::compose::container::SERVICE_LABEL;
 use crate::tasks::runtimes::compose::model::{Service, Text};
 use longshore_archive::compose::{entries, items};
@@ -51,7 +52,6 @@ const DOCKER_FIELDS: &[(&str, &str)] = &[
     ("pids_limit", "/HostConfig/PidsLimit"),
     ("read_only", "/HostConfig/ReadonlyRootfs"),
     ("runtime", "/HostConfig/Runtime"),
-    ("security_opt", "/HostConfig/SecurityOpt"),
     ("shm_size", "/HostConfig/ShmSize"),
     ("stdin_open", "/Config/OpenStdin"),
     ("storage_opt", "/HostConfig/StorageOpt"),
@@ -60,9 +60,12 @@ const DOCKER_FIELDS: &[(&str, &str)] = &[
     ("uts", "/HostConfig/UTSMode"),
 ];
 /// The keys that a service has on each of its networks. A description lists their values on all networks.
-pub(super) const NETWORK_KEYS: [&str; 4] = ["aliases", "ipv4_address", "ipv6_address", "link_local_ips"];
+pub(super) const NETWORK_KEYS: [&str; 6] =
+    ["aliases", "driver_opts", "gw_priority", "ipv4_address", "ipv6_address", "link_local_ips"];
 /// Docker and Longshore set the labels with these prefixes.
 const OWN_LABELS: [&str; 3] = ["com.docker.", "desktop.docker.io/", "longshore."];
+/// Compose gives the engine a network's `interface_name` as this option.
+const INTERFACE_NAME_OPTION: &str = "com.docker.network.endpoint.ifname";
 /// Podman gives this as the runtime of every container, whereas Docker names a program such as `runc`.
 const PODMAN_RUNTIME: &str = "oci";
 
@@ -98,9 +101,12 @@ pub(super) fn describe(container: &Value) -> Map<String, Value> {
             ("links", link_aliases(container)),
             ("mem_reservation", size(&host["MemoryReservation"])),
             ("memswap_limit", json!(host["MemorySwap"].as_i64().filter(|limit| *limit != default_swap))),
+            ("security_opt", security_options(host)),
             ("stop_grace_period", json!(config["StopTimeout"].as_u64().map(|secs| format!("{secs}s")))),
             ("tmpfs", tmpfs.map(|mount| mount.trim_end_matches(':').to_owned()).collect()),
             ("ulimits", items(&host["Ulimits"]).iter().map(ulimit).collect()),
+            ("umask", umask(&host["Umask"])),
+            ("volumes/options", mount_options::of_container(host)),
         ]);
     }
     keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
@@ -110,10 +116,16 @@ pub(super) fn describe(container: &Value) -> Map<String, Value> {
 pub(super) fn service(service: &Service) -> Value {
     let mut service = serde_json::to_value(service).expect("a model has only strings as keys");
     unescape(&mut service);
-    // A device that is not a path is requested in the same way as a GPU.
-    let requests = [&service["gpus"], &service["deploy"]["resources"]["reservations"]["devices"]];
-    let has_request = requests.iter().any(|it| !it.is_null()) || service["devices"].to_string().contains('=');
-    service["gpus"] = json!(has_request.then_some(true));
+    service["gpus"] = device_requests(&service);
+    service["volumes"] = json!({"options": mount_options::of_service(&service["volumes"])});
+    if service["umask"].is_number() {
+        service["umask"] = umask(&service["umask"]);
+    }
+    for attachment in service.get_mut("networks").and_then(Value::as_object_mut).into_iter().flat_map(Map::values_mut) {
+        if let Some(name) = attachment.get("interface_name").cloned() {
+            attachment["driver_opts"][INTERFACE_NAME_OPTION] = name;
+        }
+    }
     service["labels"] = chosen_labels(&service["labels"]);
     service["ports"] = items(&service["ports"]).iter().map(port_of_service).collect();
     service["devices"] = items(&service["devices"]).iter().filter_map(device_of_service).collect();
@@ -145,7 +157,7 @@ fn unescape(value: &mut Value) {
     }
 }
 
-fn port_of_service(port: &Value) -> String {
+pub(super) fn port_of_service(port: &Value) -> String {
     let target = format!("{}/{}", text(&port["target"]), port["protocol"].as_str().unwrap_or("tcp"));
     short_port(&text(&port["host_ip"]), &text(&port["published"]), &target)
 }
@@ -156,6 +168,29 @@ fn device_of_service(device: &Value) -> Option<String> {
     let short = device.as_str().map_or_else(long, str::to_owned);
     let (paths, others): (Vec<_>, Vec<_>) = short.split(':').partition(|part| part.starts_with('/'));
     Some(short_device(paths.first()?, paths.last()?, others.last().unwrap_or(&"")))
+}
+
+/// Lists a service's GPUs. A device that is not a path is requested in the same way.
+fn device_requests(service: &Value) -> Value {
+    let sources = items(&service["devices"]).iter().filter_map(|it| it["source"].as_str().or(it.as_str()));
+    let named = Vec::from_iter(sources.filter(|source| source.contains('=')));
+    let named = (!named.is_empty()).then(|| json!({"device_ids": named}));
+    let reserved = items(&service["deploy"]["resources"]["reservations"]["devices"]);
+    items(&service["gpus"]).iter().chain(reserved).cloned().chain(named).collect()
+}
+
+/// Compose turns `systempaths=unconfined` into an empty list of masked paths.
+fn security_options(host: &Value) -> Value {
+    let (mut options, unconfined) = (items(&host["SecurityOpt"]).to_vec(), json!("systempaths=unconfined"));
+    if host["MaskedPaths"] == json!([]) && !options.contains(&unconfined) {
+        options.push(unconfined);
+    }
+    options.into()
+}
+
+/// Spells a mask as a text, because 0 is one too.
+fn umask(mask: &Value) -> Value {
+    json!(mask.as_u64().map(|mask| format!("{mask:04o}")))
 }
 
 /// Lists the values that the entries under `networks` have for one key.
@@ -204,8 +239,10 @@ fn gpu_request(request: &Value) -> Value {
         [] => item["count"] = request["Count"].clone(),
         ids => item["device_ids"] = json!(ids),
     }
-    if is_set(&request["Driver"]) {
-        item["driver"] = request["Driver"].clone();
+    for (key, field) in [("driver", "Driver"), ("options", "Options")] {
+        if is_set(&request[field]) {
+            item[key] = request[field].clone();
+        }
     }
     item
 }
@@ -259,6 +296,8 @@ pub(super) fn attachments(container: &Value) -> impl Iterator<Item = (&String, V
         let is_own = |alias: &&Value| is_chosen(container, alias) && **alias != container["Config"]["Hostname"];
         let keys = [
             ("aliases", items(&endpoint["Aliases"]).iter().filter(is_own).cloned().collect()),
+            ("driver_opts", endpoint["DriverOpts"].clone()),
+            ("gw_priority", endpoint["GwPriority"].clone()),
             ("ipv4_address", endpoint["IPAMConfig"]["IPv4Address"].clone()),
             ("ipv6_address", endpoint["IPAMConfig"]["IPv6Address"].clone()),
             ("link_local_ips", endpoint["IPAMConfig"]["LinkLocalIPs"].clone()),

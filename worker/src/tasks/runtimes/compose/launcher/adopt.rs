@@ -71,5 +71,5 @@ async fn complete(project: &Project) -> Option<DataNote> {
         logs::note(&error.to_string());
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
-    note.map(|text| DataNote { is_of_adoption: true, ..DataNote::new(text) })
+    note
 }

@@ -1,6 +1,6 @@
 //! Tests of the comparison, with descriptions in the form that Docker 28 and Compose give them.
 
-use super::super::{defaults, spelling};
+use super::super::{declared, defaults, spelling};
 use super::*;
 
 fn compare(container: &Value, service: Value) -> Vec<Change> {
@@ -67,7 +67,10 @@ fn podmans_defaults_are_not_the_projects_settings() {
 
 #[test]
 fn the_command_takes_every_key_that_a_worker_imports() {
-    for key in describe(&json!({})).keys().filter(|key| *key != "links" && !NETWORK_KEYS.contains(&key.as_str())) {
+    for key in describe(&json!({}))
+        .keys()
+        .filter(|key| !["links", "volumes/options"].contains(&key.as_str()) && !NETWORK_KEYS.contains(&key.as_str()))
+    {
         assert!(longshore_wire::adoption::is_importable_key(keys::name(key)), "{key}");
     }
 }
@@ -245,4 +248,49 @@ fn a_limit_is_imported_wherever_compose_requires_it() {
     assert_eq!(paths(json!({"deploy": deploy(json!({"pids": 1}))})), ["deploy/resources/limits/memory"]);
     let both = json!({"mem_limit": "8", "deploy": deploy(json!({"memory": "8"}))});
     assert_eq!(paths(both), ["deploy/resources/limits/memory", "mem_limit"]);
+}
+
+#[test]
+fn every_key_that_is_listed_as_compared_is_described_or_compared_elsewhere() {
+    let described = BTreeSet::from_iter(describe(&json!({})).keys().map(|key| keys::name(key).to_owned()));
+    let elsewhere = ["configs", "deploy", "external_links", "image", "networks", "scale", "secrets", "volumes_from"];
+    for key in longshore_archive::compose::attributes::compared_keys() {
+        assert!(described.contains(key) || elsewhere.contains(&key) || declared::HOOKS.contains(&key), "{key}");
+    }
+}
+
+#[test]
+fn the_command_behind_an_entrypoint_is_kept_although_the_image_has_it() {
+    let container = json!({"Config": {"Entrypoint": ["/wait-for-db"], "Cmd": ["sh"]}});
+    assert_eq!(names(&container, json!({})), ["command", "entrypoint"]);
+    assert_eq!(names(&container, json!({"entrypoint": ["/wait-for-db"]})), ["command"]);
+    assert_eq!(names(&container, json!({"entrypoint": ["/wait-for-db"], "command": ["sh"]})), [""; 0]);
+}
+
+#[test]
+fn the_details_of_mounts_gpus_and_namespaces_are_compared() {
+    let container = json!({"HostConfig": {
+        "Binds": ["/mnt:/mnt:ro,rslave", "/a:/a:rw"], "Umask": 0, "MaskedPaths": [], "PidMode": "service:db",
+        "Mounts": [{"Target": "/tmp", "TmpfsOptions": {"SizeBytes": 1000}}],
+        "SecurityOpt": ["seccomp={\"defaultAction\":\"a\"}"],
+        "DeviceRequests": [{"Count": 0, "DeviceIDs": ["1"], "Capabilities": [["gpu"]]}],
+    }});
+    let equal = json!({
+        "volumes": [{"target": "/mnt", "bind": {"propagation": "rslave"}}, {"target": "/tmp", "tmpfs": {"size": "1000"}}],
+        "umask": 0, "pid": "service:db", "gpus": [{"device_ids": ["1"]}],
+        "security_opt": ["systempaths=unconfined", "seccomp={\n  \"defaultAction\": \"a\"\n}"],
+    });
+    assert_eq!(names(&container, equal.clone()), [""; 0]);
+    for (key, other) in [
+        ("volumes", json!([{"target": "/mnt", "bind": {"propagation": "rslave"}}])),
+        ("umask", json!("022")),
+        ("pid", json!("service:cache")),
+        ("gpus", json!([{"count": -1}])),
+        ("security_opt", json!(["systempaths=unconfined", "seccomp={}"])),
+        ("security_opt", json!(["seccomp={\"defaultAction\":\"a\"}"])),
+    ] {
+        let mut service = equal.clone();
+        service[key] = other;
+        assert_eq!(names(&container, service), [key]);
+    }
 }
