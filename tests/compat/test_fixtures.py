@@ -150,7 +150,9 @@ class Fixtures(unittest.TestCase):
     def assert_deploys_and_packs(self, cluster, app, fixtures):
         old = deploy(cluster, app, fixtures)
         packed = cluster.json(f"app deploy apps/{app}")
-        self.assertEqual(packed["sha256"], old["sha256"], "the same directory must pack to the same archive")
+        # A new version with `site_dir` records that a site needs its directory, which a stored one does not.
+        is_same = "site_dir" not in (cluster.dir / "apps" / app / "app.toml").read_text()
+        self.assertEqual(packed["sha256"] == old["sha256"], is_same, f"whether {app} packs to the same archive")
 
     def test_compose(self):
         with Cluster(NEW) as cluster:

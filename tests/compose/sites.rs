@@ -246,12 +246,23 @@ fn packing_refuses_the_settings_of_a_site_that_compose_would_ignore() {
         pack(&Vec::from_iter(files.iter().map(|(path, it)| (path.to_string(), it.to_string()))))
     };
     assert_applied(with(&[("sites/ulm/site.env", "SITE=a")]), false, &["`env.SITE` in app.toml takes precedence"]);
-    assert_applied(with(&[("sites/ulm/site.env", "VTA=7")]), true, &["did you mean VAT?"]);
+    assert_applied(with(&[("sites/ulm/site.env", "VTA=7")]), false, &["did you mean VAT?"]);
+    let required = ("sites/ulm/site.env", "PASSWORD=${SITE:?no value}\nURL=pg://shop:${PASSWORD}@db");
+    assert_applied(with(&[required]), true, &[]);
+    let excluding = format!("exclude = ['sites/ulm/site.env']\n{APP}");
+    assert_applied(
+        with(&[("app.toml", &excluding), ("sites/ulm/site.env", "VAT=7")]),
+        false,
+        &["site.env is excluded"],
+    );
     let listed = ("compose.yaml", "services: {web: {image: box, environment: [DEBUG=1]}}");
     let reset = ("sites/ulm/compose.site.yaml", "services:\n  web:\n    environment:\n      DEBUG: !reset null\n");
     assert_applied(with(&[listed, reset]), false, &["compose.site.yaml:4", "use `DEBUG: null`"]);
 
-    let app = format!("{APP}compose = ['deploy/compose.yaml']\n");
+    assert_applied(with(&[("sites/ulm/site.env", "# Ulm\nVAT 7")]), false, &["sites/ulm/site.env:2"]);
+    assert_applied(with(&[("sites/ulm/Site.env", "VAT=7")]), false, &["rename it to site.env"]);
+
+    let app = format!("include = ['.', '.env']\n{APP}compose = ['deploy/compose.yaml']\n");
     let project = ("deploy/compose.yaml", "services: {web: {image: box, hostname: '${NAME:?}'}}");
     let in_deploy = |files: &[(&str, &str)]| {
         with(&[&[("app.toml", &*app), project, ("sites/ulm/site.env", "NAME=a")], files].concat())

@@ -105,7 +105,7 @@ impl Machine {
 
     pub(crate) fn follow_blocks(&mut self, blocks: &[(String, Vec<String>)]) {
         for (language, lines) in blocks {
-            match (language.as_str(), lines[0].strip_prefix("# ")) {
+            match (language.as_str(), lines[0].strip_prefix("# ").or(lines[0].strip_prefix("-- "))) {
                 ("sh", _) => lines.iter().for_each(|line| self.execute(line)),
                 ("console", _) => lines.iter().for_each(|line| self.check_usage(line)),
                 (_, Some(path)) => {

@@ -19,6 +19,8 @@ struct Statement<'a> {
     name: Option<&'a str>,
     /// The part of `text` in which Compose replaces variables.
     interpolated: &'a [u8],
+    /// Why Compose would reject or misread it.
+    fault: Option<&'static str>,
 }
 
 impl Dotenv {
@@ -47,6 +49,16 @@ impl Dotenv {
         self.names().any(|name| name == variable)
     }
 
+    /// Returns the number of the first line that Compose would reject or misread, and the remedy.
+    pub fn find_fault(&self) -> Option<(usize, &'static str)> {
+        let mut line = 1;
+        self.statements().find_map(|statement| {
+            let first = line;
+            line += statement.text.split(|byte| *byte == b'\n').count();
+            Some((first, statement.fault?))
+        })
+    }
+
     /// Returns the variables that the definitions of each variable read.
     pub fn inputs(&self) -> BTreeMap<&str, BTreeSet<String>> {
         let mut inputs = BTreeMap::<_, BTreeSet<_>>::new();
@@ -61,8 +73,8 @@ impl Dotenv {
     /// Returns this file followed by the definitions of `site`, and by ones that take `inherited` from Compose's
     /// environment. So a service with `env_file: .env` gets the values that interpolation uses.
     ///
-    /// A site's definition that reads no variable of either file takes the place of the app's instead. The values that the
-    /// app derives from that variable then follow the site.
+    /// The values that the app derives from a variable follow the site. A site's definition that reads no variable of
+    /// either file takes the place of the app's. After any other, the app's definitions that depend on it are repeated.
     pub fn merge<'a>(&self, site: &Self, inherited: impl IntoIterator<Item = &'a str>) -> Self {
         let of_app = BTreeSet::from_iter(self.names());
         let defined = &of_app | &BTreeSet::from_iter(site.names());
@@ -76,7 +88,24 @@ impl Dotenv {
         }
         let replaced = |it: &Statement| it.name.and_then(|name| in_place.get(name)).copied();
         let appended = site.statements().filter(|it| it.name.is_some() && replaced(it).is_none());
-        let mut lines = Vec::from_iter(appended.map(|it| it.text.to_vec()));
+        let of_site = BTreeSet::from_iter(site.names());
+        let derived = self.statements().filter_map(|it| Some((it.name?, it.inputs(), it.text)));
+        let derived = Vec::from_iter(derived.filter(|(name, inputs, _)| {
+            !inputs.is_empty() && !of_site.contains(name) && !inputs.iter().any(|input| input == name)
+        }));
+        let is_read = BTreeSet::from_iter(derived.iter().flat_map(|(_, inputs, _)| inputs).map(String::as_str));
+        let mut lines = Vec::new();
+        for statement in appended {
+            lines.push(statement.text.to_vec());
+            let mut changed = BTreeSet::from_iter(statement.name);
+            for (name, inputs, text) in derived.iter().filter(|_| statement.name.is_some_and(|it| is_read.contains(it)))
+            {
+                if inputs.iter().any(|input| changed.contains(input.as_str())) {
+                    changed.insert(name);
+                    lines.push(text.to_vec());
+                }
+            }
+        }
         lines.extend(inherited.into_iter().map(|name| format!("{name}=${{{name}}}").into_bytes()));
         if lines.is_empty() && in_place.is_empty() {
             return self.clone();
@@ -112,19 +141,28 @@ impl<'a> Statement<'a> {
         let line = &bytes[..end_of_line(0)];
         let head = line.split(|byte| matches!(byte, b'=' | b':')).next().unwrap_or_default();
         let name = str::from_utf8(head).ok().filter(|head| !head.contains('#'));
+        let words = name.map_or(0, |head| head.split_whitespace().skip_while(|word| *word == "export").count());
+        let has_lone_return = line.trim_ascii_end().contains(&b'\r');
+        let fault =
+            (words > 1).then_some("write NAME=VALUE").or(has_lone_return.then_some("end lines with a line feed"));
         let name = name.and_then(|head| head.split_whitespace().last());
         let value = line.get(head.len() + 1..).filter(|_| name.is_some()).unwrap_or_default().trim_ascii_start();
-        let Some(quote @ (b'"' | b'\'')) = value.first() else { return Self { text: line, name, interpolated: value } };
+        let Some(quote @ (b'"' | b'\'')) = value.first() else {
+            let comment = value.windows(2).position(|pair| pair == b" #");
+            return Self { text: line, name, interpolated: &value[..comment.unwrap_or(value.len())], fault };
+        };
         let start = line.len() - value.len() + 1;
         let mut end = start;
         while bytes.get(end).is_some_and(|byte| byte != quote) {
             end += if bytes[end] == b'\\' { 2 } else { 1 };
         }
+        let fault = fault.or((end >= bytes.len()).then_some("close the quote"));
         let end = end.min(bytes.len());
         Self {
             text: &bytes[..end_of_line(end)],
             name,
             interpolated: if *quote == b'"' { &bytes[start..end] } else { b"" },
+            fault,
         }
     }
 
@@ -159,7 +197,21 @@ mod tests {
             "VAT='7$'\r\nNOTE=\"a \\\"\nVAT=0\"\nLINE=vat ${VAT}\nFLAGS=-a\nFLAGS=${FLAGS} -b\r\nNEW=1\nKEY=${KEY}\n";
         assert_eq!(merge(app, site, &["KEY"]), expected);
         assert_eq!(merge("KEY=sample\n", "KEY=${SECRET:?no value}", &[]), "KEY=${SECRET:?no value}\n");
+        let derived = merge("URL=sample\nDIRECT=${URL}", "URL=${PASSWORD}@db\nPASSWORD=1\nDB=${DIRECT}", &[]);
+        assert_eq!(derived, "URL=sample\nDIRECT=${URL}\nURL=${PASSWORD}@db\nDIRECT=${URL}\nPASSWORD=1\nDB=${DIRECT}\n");
         assert_eq!(merge(app, "# nothing\n", &[]), app);
+    }
+
+    #[test]
+    fn a_fault_has_its_line() {
+        for (text, line) in [
+            ("export A=1\r\n\n# a b\nB='x\ny' # c\n", None),
+            ("B='x\ny'\nVAT 7\n", Some(3)),
+            ("A=1\nVAT=\"7\n", Some(2)),
+            ("# Ulm\rVAT=7\r", Some(1)),
+        ] {
+            assert_eq!(Dotenv(text.into()).find_fault().map(|(line, _)| line), line, "{text}");
+        }
     }
 
     #[test]

@@ -143,7 +143,7 @@ impl ProjectEnv {
         Self { path: project_dir.join(DOTENV_FILE), content }
     }
 
-    /// Adds the `site.env` of the site `dir`. Returns `None` if the site has none.
+    /// Adds the `site.env` of the site `dir`. Returns `None` if that changes nothing.
     ///
     /// # Errors
     /// Fails if that file cannot be read as text.
@@ -151,10 +151,11 @@ impl ProjectEnv {
         if settings.site_dir_optional.is_none() {
             return Ok(None);
         }
-        let Some(own) = read_site_env(&app.join(dir))? else { return Ok(None) };
+        let own = read_site_env(&app.join(dir))?;
         let Self { path, content } = Self::read(app, Some(dir), &settings.compose);
         let inherited = BTreeSet::from_iter(content.names().filter(|name| settings.env.contains_key(*name)));
-        Ok(Some(Self { path, content: content.merge(&own, inherited) }))
+        let is_changed = own.is_some() || !inherited.is_empty();
+        Ok(is_changed.then(|| Self { path, content: content.merge(&own.unwrap_or_default(), inherited) }))
     }
 }
 

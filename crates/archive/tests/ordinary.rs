@@ -88,7 +88,7 @@ fn link_escaping_through_another_link_is_rejected() {
 #[test]
 fn long_names_are_preserved_and_readable_by_other_tar_readers() {
     let project = Project::new();
-    let paths = ["港".repeat(85), "deep/".repeat(120) + "file", "x".repeat(97) + "/..y" + &"z".repeat(120)];
+    let paths = ["港".repeat(85), "deeper/".repeat(90) + "file", "x".repeat(97) + "/..y" + &"z".repeat(120)];
     for path in &paths {
         project.write(path, path, 0o644);
     }

@@ -159,7 +159,7 @@ impl State {
                 self.flows.placed_tasks(instance).count().saturating_sub(plan.end.len() + plan.may_restart.len());
             plan.unchanged = staying.saturating_sub(plan.restart.len());
             let has_new_values = earlier.secret_rollout != instance.secret_rollout;
-            if named.is_some() || staged > 0 || (is_relabelling && has_new_values) || plan.affects_tasks() {
+            if named.is_some() || staged > 0 || has_new_values || plan.affects_tasks() {
                 plans.push(plan);
             }
         }

@@ -117,8 +117,12 @@ impl<'a> Reconciliation<'a> {
             return None;
         }
         let lacks_secret = self.state.flows.resolver().secret_error(task).is_some();
-        // A worker that already has the task must learn that a secret is gone, so that it erases the value.
-        if lacks_secret && status_of(self.report, &task.id).is_none() {
+        // A worker that already has the task must learn that a secret is gone, so that it erases the value. An import
+        // needs the task too.
+        if lacks_secret
+            && status_of(self.report, &task.id).is_none()
+            && !self.state.flows.resolver().awaits_import(task)
+        {
             return None;
         }
         Some(Step::Deploy(Box::new(self.state.flows.deployments().of(task)?)))

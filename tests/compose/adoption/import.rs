@@ -89,7 +89,7 @@ fn shops_move_in_by_three_commands_and_an_offline_one_follows_with_its_own_passw
     // The earlier version would give Kiel the app's own values, so neither a rollback nor a restore brings it.
     let kiel = fleet.container_on(8002);
     let rollback = fleet.cli.run(&["flow", "rollback", "stack", "--wait"]);
-    assert!(!rollback.status.success() && stderr(&rollback).contains("has no site directory"), "{rollback:?}");
+    assert!(!rollback.status.success() && stderr(&rollback).contains("lacks the settings"), "{rollback:?}");
     let restored = fleet.single.dir.path().join("restored");
     fleet.cli.text(&["snapshot", "restore", snapshot.to_str().unwrap(), "--data", restored.to_str().unwrap()]);
     fleet.single.restart_on(&restored);

@@ -112,7 +112,8 @@ fn a_failed_secret_value_reaches_no_further_till_by_any_command() {
     assert_eq!(repeated.status.code(), Some(1));
     assert_mentions(&stderr(&repeated), &["has failed with new values", "correct its value"]);
     let plan = try_put(&fleet.cli, &["till/card", "--dry-run"], "card2").stdout;
-    assert_mentions(&String::from_utf8_lossy(&plan), &[&format!("restarts 1 task: {broken}\n")]);
+    let plan: serde_json::Value = serde_json::from_slice(&plan).unwrap();
+    assert_eq!(plan["plan"][0]["restart"], serde_json::json!([broken]));
     assert!(!fleet.run(&format!("node label {spared} vat=7 --dry-run"), 0).contains("restarts"));
     assert_eq!(try_put(&fleet.cli, &["till/card", "--wait"], "card2").status.code(), Some(1));
     fleet.run(&format!("node label {spared} vat=7 --wait"), 1);

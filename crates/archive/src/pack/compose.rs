@@ -15,6 +15,7 @@ use super::collect::Selection;
 use super::images::Images;
 use crate::app_toml::AppToml;
 use crate::compose::{self, Compose, ComposeError, Config, entries, items};
+use crate::dotenv::Dotenv;
 use crate::site::SITE_FILE;
 use crate::{ArchiveError, registry, watch};
 use binds::Bind;
@@ -174,7 +175,11 @@ impl<'a> Project<'a> {
     /// Returns the variables for a `compose config`, without this user's, which a worker will not have.
     fn fixed_variables(&self) -> Vec<(OsString, OsString)> {
         let basic = std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "HOME");
-        basic.chain(self.literal_variables()).collect()
+        // Compose evaluates `.env` even if it interpolates nothing, and fails for a required variable without a value.
+        let dotenv = Dotenv::read(&self.root.join(&self.dir)).unwrap_or_default().text();
+        let is_required = |name: &&String| [":?", "?"].iter().any(|mark| dotenv.contains(&format!("${{{name}{mark}")));
+        let samples = self.settings.env.keys().filter(is_required).map(|name| (name.into(), "1".into()));
+        basic.chain(samples).chain(self.literal_variables()).collect()
     }
 
     fn config_command(&self) -> Command {

@@ -29,6 +29,7 @@ pub(super) const UNUSED_VALUE: &str = "unset";
 const SITE_ENV_HEADING: &str = "# The variables in which this site differs from the app's .env\n";
 
 /// The user's `--secret` and `--plain`.
+#[derive(Default)]
 pub(super) struct Choices {
     is_secret: BTreeMap<String, bool>,
 }
@@ -214,7 +215,11 @@ impl Builder<'_> {
                 }
                 *lines += &format!("# From the secret {}/{secret}\n", self.app.name);
                 format!("${{{name}}}")
-            } else if !variable.differs || settings.env.contains_key(name) || of_flow.by_variable.contains_key(name) {
+            } else if variable.differs && settings.env.contains_key(name) && !of_flow.by_variable.contains_key(name) {
+                anyhow::bail!(
+                    "the project runs with another {name} than `env.{name}` gives it; put the secrets that it reads for this site"
+                );
+            } else if !variable.differs || of_flow.by_variable.contains_key(name) {
                 continue;
             } else if !self.is_secret(name, &[], value) {
                 value.replace('$', "$$")
@@ -243,7 +248,7 @@ impl Builder<'_> {
                 continue;
             }
             let looks_secret = is_credential_argument(&texts[..index], text) || is_credential(name, text);
-            let template = match find_password(text, self.found, self.choices).filter(|_| looks_secret) {
+            let template = match find_password(name, text, self.found, self.choices).filter(|_| looks_secret) {
                 Some(embedded) => embedded.to_template(),
                 None => {
                     let is_one_of_many = edit.value.is_array() || edit.path[0] == "configs";

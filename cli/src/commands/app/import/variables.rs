@@ -2,9 +2,12 @@
 
 use super::site::Choices;
 use longshore_api::tasks::{Differences, SiteVariable};
-use longshore_archive::credential::is_credential;
+use longshore_archive::credential::{is_credential, is_credential_name};
 use longshore_wire::settings::TaskSettings;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A shorter password, such as `postgres`, is also the name of a user or a database.
+const MIN_OTHER_BYTES: usize = 9;
 
 /// The secrets from which the flow's `env` sets variables at every site. A site without a value then waits for one,
 /// instead of starting with the app's sample.
@@ -70,14 +73,19 @@ pub(super) fn find_password_in<'a>(
     choices: &Choices,
 ) -> Option<Embedded<'a>> {
     // Two variables with one value are still two secrets, each of which can be changed by itself.
-    find_password(text, site, choices)
+    find_password(name, text, site, choices)
         .filter(|it| it.variable != name && !(it.before.is_empty() && it.after.is_empty()))
 }
 
-/// Finds the variable whose password makes a text secret. Changing that secret then changes the text too.
-pub(super) fn find_password<'a>(text: &'a str, site: &'a Differences, choices: &Choices) -> Option<Embedded<'a>> {
-    let passwords = site.variables.iter().filter(|(name, variable)| is_secret(choices, name, &variable.value));
-    let found = passwords.filter_map(|(variable, SiteVariable { value, .. })| {
+/// Finds the variable whose password makes the text of `name` secret. Changing that secret then changes the text too.
+pub(super) fn find_password<'a>(
+    name: &str,
+    text: &'a str,
+    site: &'a Differences,
+    choices: &Choices,
+) -> Option<Embedded<'a>> {
+    let passwords = || site.variables.iter().filter(|(name, variable)| is_secret(choices, name, &variable.value));
+    let found = passwords().filter_map(|(variable, SiteVariable { value, .. })| {
         // A user or a database may be named like the password.
         let in_url = text.find(&format!(":{value}@")).map(|colon| colon + 1);
         let start =
@@ -85,7 +93,13 @@ pub(super) fn find_password<'a>(text: &'a str, site: &'a Differences, choices: &
         let (before, after) = (&text[..start], &text[start + value.len()..]);
         let is_word = |letter: char| letter.is_alphanumeric();
         let is_whole = !before.ends_with(is_word) && !after.starts_with(is_word);
-        let is_only_secret = !is_credential("", &format!("{before}${{{variable}}}{after}"));
+        // A password may begin with a user's name, and a list of keys may contain another variable's.
+        let may_have_parts = in_url.is_some() || text == value || !is_credential_name(name);
+        let has_other =
+            |other: &String| other.len() >= MIN_OTHER_BYTES && (before.contains(other) || after.contains(other));
+        let is_only_secret = may_have_parts
+            && !is_credential("", &format!("{before}${{{variable}}}{after}"))
+            && !passwords().any(|(_, other)| has_other(&other.value));
         (is_whole && is_only_secret).then_some(Embedded { before, variable, after })
     });
     // The variable with the password itself, and not one with a URL that has it.
@@ -97,5 +111,27 @@ impl Embedded<'_> {
     pub(super) fn to_template(&self) -> String {
         let [before, after] = [self.before, self.after].map(|text| text.replace('$', "$$"));
         format!("{before}${{{}}}{after}", self.variable)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_text_without_another_secret_is_written_with_a_password() {
+        let variable = |value: &str| SiteVariable { value: value.to_owned(), differs: true, is_set_by_flow: false };
+        let variables = [("AUTH_USER", "admin"), ("DB_PASSWORD", "Ulm-2024!"), ("API_KEY", "0123456789")];
+        let variables = variables.map(|(name, value)| (name.to_owned(), variable(value))).into();
+        let site = Differences { variables, ..Differences::default() };
+        for (name, text, expected) in [
+            ("URL", "pg://shop:Ulm-2024!@db/shop", Some("pg://shop:${DB_PASSWORD}@db/shop")),
+            ("URL", "pg://shop:Ulm-2024!@db/0123456789", None),
+            ("ADMIN_PASSWORD", "admin-Kiel", None),
+            ("API_KEYS", "0123456789,old", None),
+        ] {
+            let found = find_password_in(name, text, &site, &Choices::default()).map(|it| it.to_template());
+            assert_eq!(found.as_deref(), expected, "{text}");
+        }
     }
 }

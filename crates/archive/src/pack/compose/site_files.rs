@@ -8,8 +8,10 @@ use crate::site::{ProjectEnv, SITE_ENV, SITE_FILE, read_site_env};
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// The names that people try for a site's files, each with the right one.
-const MISSPELLED_FILES: [(&str, &str); 5] = [
+/// The names that people try for a site's files, in any case, each with the right one.
+const SPELLINGS: [(&str, &str); 7] = [
+    (SITE_FILE, SITE_FILE),
+    (SITE_ENV, SITE_ENV),
     ("compose.site.yml", SITE_FILE),
     ("docker-compose.site.yaml", SITE_FILE),
     ("docker-compose.site.yml", SITE_FILE),
@@ -21,8 +23,23 @@ impl Project<'_> {
     /// Makes the checks of a site that need no run of Compose.
     pub(super) fn check_site_files(&self, dir: &str) -> Result<(), String> {
         let has = |name: &Path| self.root.join(dir).join(name).exists();
-        if let Some((name, right)) = MISSPELLED_FILES.iter().find(|(name, _)| has(name.as_ref())) {
-            return Err(format!("{dir}/{name} would be ignored; rename it to {right}"));
+        let files = self.root.join(dir).read_dir().into_iter().flatten().flatten();
+        let names = Vec::from_iter(files.map(|file| file.file_name().to_string_lossy().into_owned()));
+        for name in &names {
+            let right = SPELLINGS.iter().find(|(tried, right)| tried.eq_ignore_ascii_case(name) && right != name);
+            if let Some((_, right)) = right {
+                return Err(format!("{dir}/{name} would be ignored; rename it to {right}"));
+            }
+        }
+        if has(SITE_ENV.as_ref()) && !self.selection.includes(&Path::new(dir).join(SITE_ENV)) {
+            return Err(format!(
+                "{dir}/{SITE_ENV} is excluded, so that site would run on the app's values; let git track it, or name it in `include`"
+            ));
+        }
+        if names.is_empty() && self.settings.site_dir_optional == Some(false) {
+            return Err(format!(
+                "{dir} is empty; write the site's variables into {dir}/{SITE_ENV}, which may be empty"
+            ));
         }
         let beside_project = [SITE_FILE, SITE_ENV].map(|name| self.dir.join(name));
         if let Some(path) = beside_project.iter().find(|path| !self.dir.as_os_str().is_empty() && has(path)) {
@@ -30,6 +47,9 @@ impl Project<'_> {
         }
         let own = read_site_env(&self.root.join(dir)).map_err(|error| format!("{dir}/{SITE_ENV}: {error}"))?;
         let own = own.unwrap_or_default();
+        if let Some((line, remedy)) = own.find_fault() {
+            return Err(format!("{dir}/{SITE_ENV}:{line}: Compose cannot read this line; {remedy}"));
+        }
         let is_overridden =
             |name: &str, inputs: &BTreeSet<_>| self.settings.env.contains_key(name) && !inputs.contains(name);
         if let Some((name, _)) = own.inputs().iter().find(|(name, inputs)| is_overridden(name, inputs)) {
@@ -97,18 +117,28 @@ impl Project<'_> {
         result
     }
 
-    /// Warns of the variables in a site's `site.env` that nothing reads, but whose name is almost that of another.
-    pub(super) fn find_misspelled_variables(&self, app: &Self, dir: &str) -> Vec<String> {
-        let Ok(Some(own)) = read_site_env(&app.root.join(dir)) else { return Vec::new() };
+    /// Refuses a variable in a site's `site.env` that nothing reads, but whose name is almost that of another.
+    pub(super) fn check_spelling(&self, app: &Self, dir: &str) -> Result<(), String> {
+        let Ok(Some(own)) = read_site_env(&app.root.join(dir)) else { return Ok(()) };
         let (model, dotenv) = (self.model.to_string(), ProjectEnv::read(&app.root, Some(dir), &app.files).content);
         let passed = entries(&self.model["services"]).flat_map(|(_, it)| pairs(&it["environment"]));
         let passed = passed.filter(|(_, value)| value.is_none()).map(|(name, _)| name);
-        let known = BTreeSet::from_iter(variables_in(&model).chain(dotenv.names()).chain(passed));
-        let describe = |name: &str| {
-            let is_close = |other: &&&str| strsim::osa_distance(&name.to_uppercase(), &other.to_uppercase()) <= 1;
-            let other = known.iter().filter(|other| !own.defines(other)).find(is_close)?;
-            Some(format!("{SITE_ENV} sets {name}, which nothing reads; did you mean {other}?"))
-        };
-        own.names().filter(|name| !known.contains(name)).filter_map(describe).collect()
+        let (of_app, of_site) = (dotenv.inputs(), own.inputs());
+        let inputs = of_app.values().chain(of_site.values()).flatten().map(String::as_str);
+        let known = BTreeSet::from_iter(variables_in(&model).chain(dotenv.names()).chain(passed).chain(inputs));
+        let letters = |name: &str| name.replace(|letter: char| letter.is_ascii_digit(), "");
+        for name in own.names().filter(|name| !known.contains(name)) {
+            // `PORT2` is no misspelling of `PORT`.
+            let is_close = |other: &&&str| {
+                letters(name) != letters(other)
+                    && strsim::osa_distance(&name.to_uppercase(), &other.to_uppercase()) <= 1
+            };
+            if let Some(other) = known.iter().filter(|other| !of_site.contains_key(*other)).find(is_close) {
+                return Err(format!(
+                    "{SITE_ENV} sets {name}, which nothing reads; did you mean {other}? If it is right, set {other} there too"
+                ));
+            }
+        }
+        Ok(())
     }
 }

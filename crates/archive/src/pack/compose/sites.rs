@@ -151,9 +151,9 @@ impl Project<'_> {
             site.check_builds(self)?;
             site.check_env_files()?;
             site.check_nothing_is_ignored(dir)?;
+            site.check_spelling(self, dir)?;
             let paths = site.packed_paths()?.into_iter().collect();
             let warnings = site.check_samples()?.into_iter().chain(site.grace_period_warnings(self));
-            let warnings = warnings.chain(site.find_misspelled_variables(self, dir));
             let pulled = images.map(|selected| site.services_to_pull(selected)).transpose()?.unwrap_or_default();
             Ok(Sites {
                 paths,

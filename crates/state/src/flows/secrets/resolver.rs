@@ -78,8 +78,21 @@ impl<'a> SecretResolver<'a> {
             Some(stored) => {
                 self.check_recipient(stored, node.id, &node.credential).err().map(|failure| failure.message)
             }
+            None if self.awaits_import(task) => Some(format!(
+                "the task's secret has no value for '{}'; run `longshore app import` if that site runs the project by hand, or else `longshore secret put {}` with its `--where`",
+                node.name,
+                <[&str; 2]>::from(split_declared(&task.app, declared)).join("/")
+            )),
             None => Some(self.missing_secret_message(split_declared(&task.app, declared), node)),
         })
+    }
+
+    /// Whether a task may adopt a project, and has never worked. `app import` can then recover its secrets.
+    pub(crate) fn awaits_import(self, task: &Task) -> bool {
+        let flow = self.instances.get(&task.instance).and_then(|instance| self.apps.flow_of(instance, task.version));
+        let may_import =
+            flow.is_some_and(|(_, flow)| flow.settings.adopt.is_some() && flow.settings.site_dir_optional.is_some());
+        may_import && task.deployment_status().is_none_or(|reported| reported.last_good_version.is_none())
     }
 
     /// The stored values that a deployment refers to, each with the name that the flow declares.

@@ -53,10 +53,10 @@ impl Project {
         let mut defaults = Defaults::new(&self.engine, launch, new);
         for container in old.containers.iter().filter(|container| container.is_replica()) {
             if new.model.services.contains_key(container.service()) {
-                services.compare(container, &self.inspect(old, container, &mut defaults).await?, &mut found);
+                services.compare(container, &self.inspect((old, new), container, &mut defaults).await?, &mut found);
                 self.compare_copied_files(launch, (container, new), &mut found).await?;
             } else if container.may_run() || !old.is_running() {
-                let remedies = services.add(container, &self.inspect(old, container, &mut defaults).await?);
+                let remedies = services.add(container, &self.inspect((old, new), container, &mut defaults).await?);
                 found.add(Difference::new(Kind::Service, container.service(), ""), remedies);
             }
         }
@@ -74,11 +74,11 @@ impl Project {
 
     async fn inspect(
         &self,
-        old: &HandRun,
+        (old, new): (&HandRun, &Adapted),
         container: &Container,
         defaults: &mut Defaults<'_>,
     ) -> Result<Inspected, Error> {
-        let path = format!("/containers/{}/json", container.id);
+        let (path, container_service) = (format!("/containers/{}/json", container.id), container.service());
         let mut container = self.engine.get(&path).call().await?;
         if !spelling::is_on_podman(&container) {
             let version = self.engine.get("/version").call().await?;
@@ -87,10 +87,13 @@ impl Project {
             let mut earlier = self.engine.get(&format!("/v1.{minor}{path}")).call().await?;
             container["Config"]["MacAddress"] = earlier["Config"]["MacAddress"].take();
         }
-        // Compose names the service whose namespace a container shares, and the engine names its container.
-        for name in ["IpcMode", "NetworkMode", "PidMode"] {
+        // Compose may name the service whose namespace a container shares, and the engine names its container.
+        let service = new.model.services.get(container_service).map(|service| json!(service)).unwrap_or_default();
+        for (name, key) in [("IpcMode", "ipc"), ("NetworkMode", "network_mode"), ("PidMode", "pid")] {
             let mode = &mut container["HostConfig"][name];
-            if let Some(host) = old.containers.iter().find(|host| *mode == format!("container:{}", host.id)) {
+            if let Some(host) = old.containers.iter().find(|host| *mode == format!("container:{}", host.id))
+                && !service[key].as_str().is_some_and(|mode| mode.starts_with("container:"))
+            {
                 *mode = json!(format!("service:{}", host.service()));
             }
         }

@@ -52,6 +52,9 @@ impl Project {
         for container in old.containers.iter().filter(|container| container.is_replica()) {
             uses.extend(self.find_uses(&model, container, &passed).await?);
         }
+        // A secret may have another value than the project runs with. That is still one variable, and not each of its uses.
+        let is_open =
+            |name: &str| is_open(name) || (may_recover(name) && self.secret_variables.iter().any(|it| it == name));
         let mut values =
             Values::from_iter(of_app.iter().chain(&of_site).chain(of_flow).map(|(a, b)| (a.clone(), b.clone())));
         let confirmed = infer(&uses, &mut values, &is_open);
@@ -72,8 +75,9 @@ impl Project {
         let inputs = dotenv.inputs();
         let describe = |(name, value): (String, String)| {
             let reads_itself = inputs.get(name.as_str()).is_some_and(|inputs| inputs.contains(&name));
-            let is_set_by_flow = of_flow.contains_key(&name);
-            let differs = !is_set_by_flow && if reads_itself { &of_app } else { &derived }.get(&name) != Some(&value);
+            let is_set_by_flow = of_flow.get(&name) == Some(&value);
+            let of_app = if reads_itself { &of_app } else { &derived };
+            let differs = of_flow.get(&name).or(of_app.get(&name)) != Some(&value);
             (name, Variable { value, differs, is_set_by_flow })
         };
         Ok(values.into_iter().map(describe).collect())
@@ -118,6 +122,8 @@ fn uses_in_settings(service: &Value, old: &Value, passed: &BTreeSet<&str>) -> Ve
     environment.extend(pairs(&service["environment"]));
     let results = |value: &Value| Vec::from_iter(as_list(value).iter().filter_map(Value::as_str).map(str::to_owned));
     let mut uses = Vec::new();
+    // In `${log-level}`, Compose reads the variable `log`.
+    environment.retain(|name, template| template.is_some() || is_importable_variable(name));
     for (name, template) in environment {
         let template = template.map_or_else(|| format!("${{{name}}}"), str::to_owned);
         uses.push(Use { template, results: results(&old["environment"][name]) });

@@ -163,7 +163,7 @@ fn spelled_differently() -> Vec<Example> {
             json!({"deploy": {"resources": {"limits": {"pids": 9}}}}),
         ),
         ("restart", restart, json!({"deploy": {"restart_policy": {"condition": "on-failure", "max_attempts": 3}}})),
-        host("security_opt", "SecurityOpt", json!(["seccomp={}"]), json!(["seccomp:./profile.json"])),
+        host("security_opt", "SecurityOpt", json!(["seccomp={}"]), json!(["seccomp={ }"])),
         config("stdin_open", "OpenStdin", json!(true)),
     ]
 }
