@@ -71,6 +71,10 @@ impl Message {
         Self::without_events(summary, &Payload { text, cluster, webhook, test: false, gap: None, events: &[] })
     }
 
+    pub(super) const fn has_no_events(&self) -> bool {
+        self.event_count == 0
+    }
+
     /// Its id is random, because a receiver must not take it for a repetition.
     fn without_events(summary: Summary, payload: &Payload) -> Self {
         Self { id: format!("msg_{:032x}", rand::random::<u128>()), payload: encode(payload), summary, event_count: 0 }

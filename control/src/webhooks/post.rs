@@ -1,12 +1,11 @@
 //! Makes one attempt to send a message, signed according to the Standard Webhooks specification.
 
-use super::service::Service;
+use super::service::{Service, is_early_discord_api};
 use super::{Message, parse_url};
 use crate::clock::now_ms;
 use crate::secret_keys::SecretKeys;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use bytes::Bytes;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use httpdate::parse_http_date;
 use longshore_http::client::{self, Response, Url};
@@ -19,8 +18,10 @@ use tokio::time::timeout;
 
 /// Timeout for a whole attempt. It is below the CLI's timeout, so that `webhook test` can report what failed.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum size of a response of Teams that is searched for an error.
-const MAX_TEAMS_RESPONSE_BYTES: usize = 16 * 1024;
+/// Maximum size of a response that is searched for an error.
+const MAX_RESPONSE_BYTES: usize = 16 * 1024;
+/// A receiver may never end the body of its response, and has still accepted the message.
+const BODY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A failed attempt to send a message. `status` is `None` if there was no HTTP response.
 #[derive(Debug)]
@@ -52,7 +53,7 @@ pub(crate) async fn post(
             return Err(PostError { reason, status: Some(StatusCode::PAYLOAD_TOO_LARGE), retry_after: None });
         }
         let response = send_request(options, &url, &target.key, message).await?;
-        check_response(Service::of(&url), response).await
+        check_response(&url, message.has_no_events(), response).await
     };
     let timed_out = |_| PostError::without_response(format!("no response within {ATTEMPT_TIMEOUT:?}"));
     timeout(ATTEMPT_TIMEOUT, attempt).await.map_err(timed_out)?
@@ -94,11 +95,16 @@ async fn send_request(options: &DialOptions, url: &Url, key: &[u8], message: &Me
     client::send(options, url, request, body).await.map_err(PostError::without_response)
 }
 
-/// Returns the status of a response, or the error that it stands for.
-async fn check_response(service: Service, response: Response) -> Result<StatusCode, PostError> {
-    let (mut status, retry_after) = (response.status, retry_after(&response.headers, SystemTime::now()));
-    if status.is_success() {
-        status = error_in_body(service, response.bytes(MAX_TEAMS_RESPONSE_BYTES)).await.unwrap_or(status);
+/// Returns the status of a response, or the error that it stands for. `is_probe` is set for a heartbeat or a test.
+async fn check_response(url: &Url, is_probe: bool, response: Response) -> Result<StatusCode, PostError> {
+    let (mut status, mut retry_after) = (response.status, retry_after(&response.headers, SystemTime::now()));
+    if is_early_discord_api(url) {
+        retry_after = retry_after.map(|delay| delay / 1000);
+    }
+    if status.is_success() && (Service::of(url) == Service::Teams || is_probe) {
+        let body = timeout(BODY_TIMEOUT, response.bytes(MAX_RESPONSE_BYTES)).await;
+        let body = body.ok().and_then(Result::ok).unwrap_or_default();
+        status = error_in_body(&String::from_utf8_lossy(&body)).unwrap_or(status);
     }
     if status.is_success() {
         return Ok(status);
@@ -106,17 +112,17 @@ async fn check_response(service: Service, response: Response) -> Result<StatusCo
     Err(PostError { reason: client::describe_status(status), status: Some(status), retry_after })
 }
 
-/// The connectors of Teams answer 200 even if they discard a message, for example at their rate limit, and name the
-/// actual status only in the body. The body of another service is not awaited.
-async fn error_in_body(service: Service, body: impl Future<Output = Result<Bytes, String>>) -> Option<StatusCode> {
-    if service != Service::Teams {
-        return None;
+/// Teams and Healthchecks answer 200 even if they discard a message, and say so only in the body.
+fn error_in_body(body: &str) -> Option<StatusCode> {
+    match body.trim() {
+        "OK (not found)" => Some(StatusCode::NOT_FOUND),
+        "OK (rate limited)" => Some(StatusCode::TOO_MANY_REQUESTS),
+        other => {
+            let (_, cause) = other.split_once("Webhook message delivery failed")?;
+            let status = cause.split_once("HTTP error ").and_then(|(_, rest)| rest.get(..3)?.parse().ok());
+            Some(status.unwrap_or(StatusCode::BAD_GATEWAY))
+        }
     }
-    let body = body.await.ok()?;
-    let text = String::from_utf8_lossy(&body);
-    let (_, cause) = text.split_once("Webhook message delivery failed")?;
-    let status = cause.split_once("HTTP error ").and_then(|(_, rest)| rest.get(..3)?.parse().ok());
-    Some(status.unwrap_or(StatusCode::BAD_GATEWAY))
 }
 
 /// Computes the value of the `webhook-signature` header.
@@ -131,18 +137,17 @@ fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn error_in_a_successful_response_of_teams_is_the_status() {
-        let throttled = "Webhook message delivery failed with error: Microsoft Teams endpoint returned HTTP error 429";
-        for (service, body, status) in [
-            (Service::Teams, throttled, Some(429)),
-            (Service::Teams, "Webhook message delivery failed with error: timeout", Some(502)),
-            (Service::Teams, "1", None),
-            (Service::Teams, "", None),
-            (Service::Unknown, throttled, None),
+    #[test]
+    fn error_in_a_successful_response_is_the_status() {
+        for (body, status) in [
+            ("Webhook message delivery failed with error: Microsoft Teams endpoint returned HTTP error 429", Some(429)),
+            ("Webhook message delivery failed with error: timeout", Some(502)),
+            ("OK (not found)", Some(404)),
+            ("OK (rate limited)", Some(429)),
+            ("OK", None),
+            ("", None),
         ] {
-            let error = error_in_body(service, async { Ok(Bytes::from(body)) }).await;
-            assert_eq!(error.map(|status| status.as_u16()), status);
+            assert_eq!(error_in_body(body).map(|status| status.as_u16()), status, "{body}");
         }
     }
 
