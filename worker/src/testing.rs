@@ -136,6 +136,7 @@ pub(crate) async fn context(dir: &Path, script: &str, background: &Background) -
         cluster_clock: Default::default(),
         uplink_addresses: Default::default(),
     };
+    context.cluster_clock.set(context.cluster_clock.unix_ms());
     (data_dir, context, TaskSpec { digest, ..spec("t-1", &["./run.sh"]) })
 }
 

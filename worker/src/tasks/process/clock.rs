@@ -35,6 +35,10 @@ impl ClusterClock {
         self.boot_unix_ms.store(unix_ms.saturating_sub(boot_ms()), Ordering::Relaxed);
     }
 
+    pub(crate) fn is_set(&self) -> bool {
+        self.boot_unix_ms.load(Ordering::Relaxed) > 0
+    }
+
     /// Whether the two clocks disagree. The owner may be the one that is wrong, and be corrected later.
     pub(crate) fn differs(&self) -> bool {
         clock_skew_ms(self.unix_ms(), unix_ms()).is_some()

@@ -71,20 +71,26 @@ pub(super) async fn maintain_reserve(context: Arc<Context>) {
     }
 }
 
+/// How long the first scan waits for the cluster's time, which shows whether the machine has booted with a wrong clock.
+const CLUSTER_TIME_WAIT: Duration = Duration::from_secs(30);
+
 /// Runs the garbage collection loop until the future is dropped.
 pub(super) async fn run(context: Arc<Context>, actor: mpsc::Sender<Message>) {
     let mut archives = context.archives.cached();
-    let mut next_scan = Instant::now();
+    let started = Instant::now();
+    let mut next_scan = started;
     loop {
-        if let Err(error) = sweep(&context, &actor, &mut next_scan).await {
+        let awaits_time = !context.cluster_clock.is_set() && started.elapsed() < CLUSTER_TIME_WAIT;
+        let is_scan_due = !awaits_time && next_scan <= Instant::now();
+        if is_scan_due {
+            next_scan = Instant::now() + SCAN_INTERVAL;
+        }
+        if let Err(error) = sweep(&context, &actor, is_scan_due).await {
             tracing::warn!(%error, "cannot remove unused files");
         }
         let _ = timeout(ENGINE_SWEEP_TIMEOUT, sweep_engine(&context)).await;
-        let _ = timeout(
-            if context.metered { METERED_REMOVAL_POLL_INTERVAL } else { REMOVAL_POLL_INTERVAL },
-            archives.changed(),
-        )
-        .await;
+        let interval = if context.metered { METERED_REMOVAL_POLL_INTERVAL } else { REMOVAL_POLL_INTERVAL };
+        let _ = timeout(if awaits_time { CLUSTER_TIME_WAIT / 10 } else { interval }, archives.changed()).await;
     }
 }
 
@@ -101,11 +107,7 @@ async fn sweep_engine(context: &Arc<Context>) {
 }
 
 /// Runs one round of garbage collection: scans if a scan is due, applies app removals, and empties the trash.
-async fn sweep(context: &Arc<Context>, actor: &mpsc::Sender<Message>, next_scan: &mut Instant) -> io::Result<()> {
-    let is_scan_due = *next_scan <= Instant::now();
-    if is_scan_due {
-        *next_scan = Instant::now() + SCAN_INTERVAL;
-    }
+async fn sweep(context: &Arc<Context>, actor: &mpsc::Sender<Message>, is_scan_due: bool) -> io::Result<()> {
     let owned_context = Arc::clone(context);
     let garbage =
         blocking(move || Ok(if is_scan_due { find_garbage(&owned_context) } else { Garbage::default() })).await?;
@@ -195,11 +197,12 @@ fn find_garbage(context: &Context) -> Garbage {
     // Logs and scratch data cannot be downloaded again, so they are deleted early only when the disk is filling up.
     let space = context.data_dir.budget().disk().and_then(|disk| Space::of(&disk));
     let free_bytes = space.map_or(u64::MAX, |space| space.free.bytes);
+    let max_age = if context.cluster_clock.differs() { Duration::MAX } else { MAX_AGE };
     Garbage {
-        dirs: select_evictions(dirs, free_bytes, disposable_bytes).into_iter().collect(),
+        dirs: select_evictions(dirs, (max_age, free_bytes), disposable_bytes).into_iter().collect(),
         archives: select_evictions(
             context.archives.idle_times_sparing_bases(MAX_AGE),
-            MAX_UNUSED_ARCHIVE_BYTES,
+            (max_age, MAX_UNUSED_ARCHIVE_BYTES),
             |digest| disk_share(&archives.join(digest.to_string())).bytes,
         ),
     }
@@ -207,11 +210,15 @@ fn find_garbage(context: &Context) -> Garbage {
 
 /// Selects the items to evict from a list of items with their ages: those that are too old, and those that do not fit
 /// into `budget` after the newer ones.
-fn select_evictions<T>(mut items: Vec<(Duration, T)>, mut budget: u64, size: impl Fn(&T) -> u64) -> Vec<T> {
+fn select_evictions<T>(
+    mut items: Vec<(Duration, T)>,
+    (max_age, mut budget): (Duration, u64),
+    size: impl Fn(&T) -> u64,
+) -> Vec<T> {
     items.sort_by_key(|(age, _)| *age);
     let mut evicted = Vec::new();
     for (age, item) in items {
-        if age > MAX_AGE {
+        if age > max_age {
             evicted.push(item);
         } else if age > MIN_AGE {
             match budget.checked_sub(size(&item)) {
@@ -249,6 +256,6 @@ mod tests {
     fn evicts_expired_items_and_items_over_the_budget() {
         let items = [(200, 1), (4, 600), (0, 5000), (2, 700), (5, 300)];
         let items = items.map(|(hours, mib)| (Duration::from_secs(hours * 3600), mib));
-        assert_eq!(select_evictions(items.into(), 1024, |mib| *mib), [600, 1]);
+        assert_eq!(select_evictions(items.into(), (MAX_AGE, 1024), |mib| *mib), [600, 1]);
     }
 }
