@@ -11,7 +11,7 @@
 //!
 //! Each run has three parts. [`scenario`] mixes operator commands with faults. [`invariants`], [`interruptions`],
 //! [`stops`], [`pins`] and [`alerts`] check every step, and [`convergence`] checks the result once the faults have ended.
-//! Some seeds continue with [`adoptions`] or [`lost_sites`], in a cluster of their own.
+//! Some seeds continue with [`adoptions`], [`lost_sites`], [`values`] or [`restores`], in a cluster of their own.
 //! [`coverage`] lists all invariants, and [`exclusions`] the situations in which one is not checked.
 //!
 //! `just simulate FROM..TO` runs other seeds. A range of one seed prints every step.
@@ -134,6 +134,7 @@ fn simulate(seed: u64, [current, floor]: &[State; 2], is_traced: bool) -> Covera
         0 => adoptions::run,
         1 => lost_sites::run,
         3 => values::run,
+        5 => restores::run,
         _ => return world.coverage,
     };
     let mut own = new_world(current, &[CURRENT], Random::new(seed), is_traced);

@@ -53,7 +53,10 @@ async fn put(api: Api, Input { path, query, body, .. }: Input<2, SecretScope, By
     let before = api.read(Consistency::Linearizable).await?;
     let mut previous_values = before.flows().secrets().iter().filter_map(|each| each.value.as_ref());
     let new_key = !query.dry_run && previous_values.all(|value| value.key != sealed.key);
-    let stored = before.flows().secrets().newest(&secret).and_then(|newest| newest.value.as_ref());
+    let newest = before.flows().secrets().newest(&secret);
+    // Only a new version replaces a value that a restore has lost.
+    let stored =
+        newest.filter(|it| !before.flows().resolver().may_have_lost_value(it)).and_then(|it| it.value.as_ref());
     // If the value is unchanged, reuse the stored ciphertext. That creates no new version, so only the tasks that still
     // lack the value restart.
     let unchanged = stored.filter(|stored| api.secret_keys.unseal(stored).is_some_and(|plain| plain == body));

@@ -50,7 +50,7 @@ pub(super) fn check(inputs: &Inputs, gaps: &PlannedGaps, findings: &mut Vec<Find
         }
         for (worker, task) in &report.unmanaged {
             let texts = ["runs a task that the restore has lost", "run tasks that the restore has lost"];
-            let advice = "Set the worker's labels and apply your file again, so that the cluster watches and updates the task. `longshore node drain` ends it";
+            let advice = "Set the worker's labels, put the task's secrets, first those of single sites, and apply your file again, so that the cluster watches and updates the task. `longshore node drain` ends it";
             findings
                 .push(warning(Kind::TaskUnplaced, *worker, texts, advice).critical().detail(format!("task {task}")));
         }

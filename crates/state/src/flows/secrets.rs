@@ -4,7 +4,7 @@ mod exposure;
 mod halt;
 mod labels;
 mod lost;
-mod resolver;
+pub(super) mod resolver;
 mod rollout;
 
 pub use exposure::ExposedSecret;

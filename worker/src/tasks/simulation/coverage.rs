@@ -51,6 +51,7 @@ invariants! {
     LostAdoptionIsNoSuccess: 1000,
     AdoptedTaskKeepsRunning: 20,
     RestoreStopsNoWorkingTask: 50,
+    RestoreTakesNoValueBack: 10,
     DownSiteIsAnnounced: 10,
     ServingSiteIsResolved: 10,
     FailedJobIsNotResolved: 60,

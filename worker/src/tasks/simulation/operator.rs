@@ -198,6 +198,12 @@ impl<'a> Operator<'a> {
         self.snapshot = self.world.state().without_outcomes();
     }
 
+    /// Restores an earlier snapshot than the latest.
+    pub(super) fn restore_from(&mut self, snapshot: State) {
+        self.snapshot = snapshot;
+        self.restore();
+    }
+
     /// Restores the latest snapshot. New tasks may return to its secret values.
     pub(super) fn restore(&mut self) {
         self.world.run_for(RESTART_MS);
@@ -212,6 +218,12 @@ impl<'a> Operator<'a> {
         self.world.memory.has_lost_versions |=
             self.snapshot.flows().apps().get(APP).unwrap().versions.len() < self.world.versions().len();
         self.world.cluster = Cluster::restore(self.snapshot.clone(), self.world.now);
+        // Those that the snapshot lacks are admitted again in another order, and so get other short ids.
+        for site in (0..self.world.sites.len()).rev() {
+            if self.world.state().nodes().node(self.world.sites[site].host.node).is_none() {
+                self.world.join(site, None);
+            }
+        }
         super::pins::restore(self.world);
         for instance in self.instances.clone() {
             self.allow_older_values(instance);

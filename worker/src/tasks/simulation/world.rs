@@ -65,23 +65,22 @@ pub(super) struct Proxy {
     pending_steps: Vec<StepKey>,
 }
 
+impl Proxy {
+    fn new(site: &Site) -> Self {
+        Self { report: site.report(), lost_at: 0, attached_at: 0, in_flight: Vec::new(), pending_steps: Vec::new() }
+    }
+}
+
 impl World {
     /// Returns a world with these connected sites, in which nothing is deployed.
     pub(super) fn new(state: State, sites: Vec<Site>, random: Random) -> Self {
-        let proxy = |site: &Site| Proxy {
-            report: site.report(),
-            lost_at: 0,
-            attached_at: 0,
-            in_flight: Vec::new(),
-            pending_steps: Vec::new(),
-        };
         Self {
             now: 0,
             random,
             app: App::default(),
             cluster: Cluster::new(state),
             traced_statuses: vec![Vec::new(); sites.len()],
-            proxies: sites.iter().map(proxy).collect(),
+            proxies: sites.iter().map(Proxy::new).collect(),
             sites,
             memory: Memory::default(),
             coverage: Coverage::default(),
@@ -180,6 +179,16 @@ impl World {
         for command in join(&self.sites[site].host, replaces) {
             self.commit(command).unwrap();
         }
+    }
+
+    /// Adds a site whose worker joins now, and returns its index.
+    pub(super) fn add_site(&mut self, level: u32) -> usize {
+        let site = Site::new(self.sites.len(), level, &mut self.random);
+        self.proxies.push(Proxy::new(&site));
+        self.traced_statuses.push(Vec::new());
+        self.sites.push(site);
+        self.join(self.sites.len() - 1, None);
+        self.sites.len() - 1
     }
 
     /// Restarts a site's worker or machine. It reconnects if it was online.
@@ -314,7 +323,8 @@ impl World {
         {
             in_flight.push(Message::Labels(node.set_labels.clone()));
         }
-        let Some(reconciliation) = Reconciliation::new(state, node.id, host.level, report) else { return };
+        let report = state.flows().report_filter().trim(node.id, report.clone());
+        let Some(reconciliation) = Reconciliation::new(state, node.id, host.level, &report) else { return };
         for step in reconciliation.steps(|task| pending_steps.contains(&StepKey::Stop(task.clone()))) {
             let key = step.key();
             let message = match step {

@@ -57,6 +57,7 @@ impl<'a> ReportFilter<'a> {
         report.tasks.retain_mut(|status| {
             let has_valid_id = status.task.as_str().len() <= MAX_TASK_ID_BYTES;
             let adopter = if has_valid_id { self.restored_tasks.adopting_instance(worker, status) } else { None };
+            let adopter = adopter.or_else(|| self.restored_tasks.lost_instance(status).filter(|_| has_valid_id));
             if tasks.remove(&status.task) || adopter.is_some_and(|instance| adopting.insert(&instance.name)) {
                 status.partitions.retain(|partition| *partition < MAX_PARTITIONS);
                 status.partitions.sort();

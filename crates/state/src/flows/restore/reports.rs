@@ -4,13 +4,14 @@ use crate::flows::Flows;
 use crate::flows::options::Distribution;
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::restore::instance_of;
+use crate::flows::secrets::resolver::SecretResolver;
 use crate::flows::tables::{Instances, Tasks};
 use crate::nodes::Nodes;
 use crate::nodes::selector::Selector;
 use longshore_wire::NodeId;
 use longshore_wire::adoption::AdoptionStage;
 use longshore_wire::deployment::Waiting;
-use longshore_wire::level::KEPT_TASKS;
+use longshore_wire::level::{KEPT_TASKS, SAFE_DEFAULTS};
 use longshore_wire::task::{DesiredNodeState, NodeState, TaskStatus};
 
 /// Maximum number of instances for which runs from after a restored snapshot are tracked. The names come from workers,
@@ -23,6 +24,7 @@ pub struct RestoredTasks<'a> {
     pub(super) nodes: &'a Nodes,
     instances: &'a Instances,
     pub(super) tasks: &'a Tasks,
+    resolver: SecretResolver<'a>,
 }
 
 impl<'a> RestoredTasks<'a> {
@@ -44,6 +46,13 @@ impl<'a> RestoredTasks<'a> {
             }
         };
         (is_adoptable && self.may_have_run(worker, &instance.name)).then_some(instance)
+    }
+
+    /// The instance of a status from between a snapshot and its restore. The instance may yet get a record of that task,
+    /// which must then keep the secrets and labels that the status shows.
+    pub(crate) fn lost_instance(self, status: &TaskStatus) -> Option<&'a Instance> {
+        let is_lost = self.nodes.level() >= SAFE_DEFAULTS && self.nodes.is_lost_revision(status.revision);
+        self.instances.get(instance_of(&status.task)).filter(|_| is_lost)
     }
 
     /// Whether to believe a worker that it ran an instance before a restore. In strict mode it needs a task or a matching
@@ -87,10 +96,12 @@ impl<'a> RestoredTasks<'a> {
             self.nodes.level() >= KEPT_TASKS && !status.state.is_final() && reported.waiting != Some(Waiting::Lease);
         match (instance, self.tasks.at(name, worker)) {
             // A worker that joined after the snapshot has another short id now, so its task must be replaced. That waits
-            // for an operator if it would change the version.
+            // for an operator if it would change the version, a secret or a label.
             (Some(instance), Some(task)) => {
-                let differs = task.id != status.task && task.version != reported.version;
-                is_running && differs && task.should_run() && !instance.has_changed_since_restore(self.nodes)
+                let changes_version =
+                    task.version != reported.version && !instance.has_changed_since_restore(self.nodes);
+                let differs = || changes_version || self.resolver.would_take_values_back(task, reported);
+                is_running && task.id != status.task && task.should_run() && differs()
             }
             (_, None) if reported.adoption.is_some_and(|stage| stage != AdoptionStage::HandRun) => true,
             (Some(instance), None) if instance.is_stopped() => {
@@ -106,6 +117,6 @@ impl<'a> RestoredTasks<'a> {
 
 impl Flows {
     pub const fn restored_tasks(&self) -> RestoredTasks<'_> {
-        RestoredTasks { nodes: self.nodes(), instances: &self.instances, tasks: &self.tasks }
+        RestoredTasks { nodes: self.nodes(), instances: &self.instances, tasks: &self.tasks, resolver: self.resolver() }
     }
 }

@@ -89,14 +89,20 @@ impl SecretResolver<'_> {
     }
 
     /// Makes a task keep the labels with which it runs according to a status from before a restore.
-    pub(super) fn keep_reported_labels(self, task: &Task, reported: &Labels, held: &mut HeldSecrets) {
+    pub(super) fn keep_reported_labels(
+        self,
+        task: &Task,
+        (reported, has_had_wave): (&Labels, bool),
+        held: &mut HeldSecrets,
+    ) {
         let Some((expected, node)) = self.task_labels(task).zip(self.nodes.node(task.node)) else { return };
         let (usage, current) = (self.label_use(task), node.merged_labels());
         let last = self.instances.get(&task.instance).and_then(|instance| instance.secret_rollout.as_ref());
         let is_set_since_restore = |name: &String| {
             last.is_some_and(|last| last.labels.contains(name) && self.nodes.is_after_restore(last.rollout.revision))
         };
-        for name in expected.changed_items(reported).into_iter().filter(|name| usage.includes(name)) {
+        let is_kept = |name: &String| usage.includes(name) && !(has_had_wave && is_set_since_restore(name));
+        for name in expected.changed_items(reported).into_iter().filter(is_kept) {
             let text = reported.item(&name).to_owned();
             // A label that an operator has set since the restore still gets its wave.
             let is_awaited = held.previous_labels.remove(&name).is_some() && is_set_since_restore(&name);
@@ -223,6 +229,17 @@ impl Flows {
         for (declared, version) in before.resolver().secret_versions(earlier) {
             let target = self.resolver().target_version(task, &declared);
             if target == before.resolver().target_version(earlier, &declared) {
+                continue;
+            }
+            // A label that is only repeated after a restore must not bring the snapshot's value back.
+            let was_of_no_site =
+                before.resolver().target_secret(earlier, &declared).is_none_or(|it| it.secret.selector.is_empty());
+            if self.level() >= SAFE_DEFAULTS
+                && task.secrets.lost.contains_key(&declared)
+                && !self.nodes().is_after_restore(target)
+                && (was_of_no_site || !earlier.secrets.lost_labels.is_empty())
+            {
+                task.secrets.lost.retain(|other, kept| *other != declared || *kept != target);
                 continue;
             }
             has_changed = true;
