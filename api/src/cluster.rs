@@ -148,6 +148,9 @@ responses! {
         /// Whether the node rejects writes because disk space is low.
         #[serde(default)]
         pub disk_short: bool,
+        /// Whether the node has not applied what was committed 5 seconds ago, and so could not take a write.
+        #[serde(default)]
+        pub behind: bool,
     }
 
     /// The desired number of voters and the current voters.

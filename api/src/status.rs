@@ -185,8 +185,12 @@ enums! {
         Unchecked,
         /// A control node is not connected, or cannot write its log.
         ControlNodeDown,
-        /// A control node is over 10,000 log entries behind.
+        /// A control node is so far behind that it could not take a write.
         ControlNodeLagging,
+        /// A control node is a clone, is from another restore, or belongs to another cluster.
+        ControlNodeConflict,
+        /// The cluster has fewer voters than it had, and than are wanted.
+        VotersMissing,
         /// A control node's release holds the feature level back.
         ControlNodeOutdated,
         /// A data directory's disk is 98% full with under 256 MiB free or is out of inodes, or a control node rejects
@@ -198,6 +202,8 @@ enums! {
         DiskLow,
         /// A node's clock is over a minute off.
         ClockSkew,
+        /// The clock of the only voter has jumped ahead, so nothing is deleted by its age for a day.
+        ClockJumped,
         /// A control node's certificate expires within 14 days.
         CertificateExpiring,
         /// An API token that was issued for at least 28 days expires within 7.

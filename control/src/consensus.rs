@@ -15,6 +15,7 @@
 //! | `group`, `engine`, `start`, `follow` | the handle for other modules, shared state, startup and background loops |
 //! | `proposals`, `reads`, `forward`, `confirm`, `freshness` | writes and reads |
 //! | `bootstrap`, `join`, `floor`, `membership`, `leader_transfer`, `disk_guard` | membership and leadership |
+//! | `reversion` | a member that has lost part of its log |
 //! | `machine`, `compaction`, `snapshot_transfer` | the applied state, log compaction and snapshot transfer |
 //! | `rpc`, `messages`, `adapter` | requests from other nodes, and the openraft integration |
 //! | `status`, `health`, `metrics` | observability |
@@ -40,6 +41,7 @@ mod messages;
 mod metrics;
 mod proposals;
 mod reads;
+mod reversion;
 mod rpc;
 mod snapshot_transfer;
 mod start;

@@ -4,7 +4,7 @@ mod quorum;
 
 pub(crate) use quorum::QuorumWatch;
 
-use crate::clock::now_ms;
+use crate::clock::machine_ms;
 use crate::consensus::Group;
 use crate::peers::Peers;
 use crate::rejections::Rejections;
@@ -85,7 +85,7 @@ impl DiagnosticsCollector {
     pub(crate) fn local(&self) -> Diagnostics {
         let expiry_s = self.tls.as_ref().and_then(ServerTls::not_after);
         let mut report = Diagnostics {
-            time_ms: now_ms(),
+            time_ms: machine_ms(),
             dashboard: self.dashboard_url.clone(),
             certificate_expiry_ms: expiry_s.map(|seconds| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)),
             backup_error: self.snapshot_schedule.describe().and_then(|schedule| schedule.failure).map(Into::into),
@@ -96,6 +96,7 @@ impl DiagnosticsCollector {
             quorum_gap_ms: self.quorum.gap_ms(),
             upload_room: self.group.upload_room(),
             unencrypted: (self.unencrypted_peers)(),
+            strangers: self.peers.strangers(),
             ..Diagnostics::default()
         };
         let state = self.group.state();

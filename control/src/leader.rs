@@ -32,7 +32,9 @@ mod quotas;
 mod retention;
 mod webhooks;
 
+use crate::clock;
 use crate::consensus::Group;
+use crate::diagnostics::QuorumWatch;
 use crate::lifecycle::Lifecycle;
 use crate::options::Timers;
 use crate::peers::Peers;
@@ -50,6 +52,8 @@ use tokio::time::{Instant, sleep};
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(250);
 /// A longer gap between two passes means that this process was suspended or was waiting for a quorum.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
+/// Nothing that has a longer lifetime expires within this time after an election.
+const TAKEOVER_GRACE: Duration = Duration::from_secs(10);
 /// Maximum number of a plan's commands in one proposal. Each command may list thousands of workers, and the size
 /// of a proposal is limited.
 const MAX_COMMANDS_PER_PROPOSAL: usize = 8;
@@ -59,6 +63,7 @@ const MAX_COMMANDS_PER_PROPOSAL: usize = 8;
 pub(crate) struct LeaderContext {
     group: Group,
     peers: Peers,
+    quorum: QuorumWatch,
     timers: Arc<Timers>,
     /// The current period of leadership. `None` while this node is not an up-to-date leader.
     tenure: Option<Tenure>,
@@ -76,8 +81,8 @@ struct Tenure {
 }
 
 impl LeaderContext {
-    pub(crate) fn new(group: Group, peers: Peers, timers: Timers) -> Self {
-        Self { group, peers, timers: Arc::new(timers), tenure: None, last_checked_at: Instant::now() }
+    pub(crate) fn new(group: Group, peers: Peers, quorum: QuorumWatch, timers: Timers) -> Self {
+        Self { group, peers, quorum, timers: Arc::new(timers), tenure: None, last_checked_at: Instant::now() }
     }
 
     /// Spawns all leader loops.
@@ -107,6 +112,19 @@ impl LeaderContext {
         }
     }
 
+    /// How much of a `lifetime` that began at `stamp_ms` had passed when this node took over. The time without a quorum
+    /// does not count, and enough is left for a renewal to reach the new leader.
+    fn spent_before_tenure(&self, stamp_ms: u64, lifetime: Duration) -> Duration {
+        let state = self.group.state();
+        if state.nodes().holds_deletions(clock::now_ms()) {
+            return Duration::ZERO;
+        }
+        // A restore may have lost a later stamp.
+        let stamp_ms = stamp_ms.max(state.nodes().restore_time_ms());
+        let outage = Duration::from_millis(self.quorum.gap_ms().unwrap_or(0));
+        clock::least_age(stamp_ms).saturating_sub(outage).min(lifetime.saturating_sub(TAKEOVER_GRACE))
+    }
+
     /// Waits between two passes. On a follower this lasts until its election, so that idle nodes wake rarely.
     async fn pause(&self) {
         sleep(RECONCILE_INTERVAL).await;
@@ -124,7 +142,7 @@ impl LeaderContext {
         if leadership.is_leader && self.tenure.is_none() {
             let since = Instant::now();
             match self.group.read_index().await {
-                Ok(()) if self.group.is_below_floor() => (),
+                Ok(()) if self.group.is_below_floor() || !clock::is_set() => (),
                 Ok(()) => self.tenure = Some(Tenure { term: leadership.term, since }),
                 Err(failure) => tracing::debug!(%failure, "the new leader has not applied all committed entries yet"),
             }

@@ -36,6 +36,7 @@ mod resources;
 mod secret_keys;
 mod services;
 mod sessions;
+mod timekeeper;
 mod webhooks;
 mod workers;
 

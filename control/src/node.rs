@@ -12,6 +12,7 @@
 mod components;
 mod leave;
 mod restored;
+mod retirement;
 
 use self::components::{CoreComponents, Sockets, peer_session_options};
 use self::restored::RestoredNode;
@@ -83,6 +84,9 @@ pub enum StartError {
     /// The log or snapshot is corrupt (`error`), and quarantining it failed (`cause`).
     #[error("{error}; failed to quarantine the corrupt files: {cause}; check the disk, then start the node again")]
     QuarantineFailed { error: GroupError, cause: std::io::Error },
+    /// The node has found that it is a clone, or that its cluster was restored without it.
+    #[error("{0}")]
+    Retired(String),
     /// The secret is not valid text. This cannot happen if it was read from a file.
     #[error("the control secret cannot be used: {0}")]
     Secret(#[from] longshore_transport::SecretError),
@@ -109,17 +113,17 @@ impl ControlNode {
     }
 
     async fn start_unboxed(options: Options) -> Result<Self, StartError> {
-        let dir = DataDir::open(&options.data_dir)?;
+        let dir = open_data_dir(&options.data_dir)?;
         let (lifecycle, leave_requests) = Lifecycle::new();
         let disk = DiskSpace::new(dir.path(), options.min_free_disk_bytes, lifecycle.stop_token().clone());
         let blobs = Blobs::open(dir.path(), disk.clone()).map_err(StartError::Blobs)?;
         let admissions = options.listen.iter().map(|listen| listen.options.admission.clone()).collect();
         let sockets = Sockets::bind(options.listen, &options.api, options.api_tls, options.api_through_workers).await?;
-        let identity = Identity::new(dir.node(), Role::Control, options.cluster.clone(), options.release.clone());
+        let mut identity = Identity::new(dir.node(), Role::Control, options.cluster.clone(), options.release.clone());
         let registration = Join {
             node: dir.node(),
             name: options.node_name,
-            boot: RequestId::from(Ulid::generate()),
+            boot: *identity.boot.insert(RequestId::from(Ulid::generate())),
             addresses: sockets.advertised_addresses.clone(),
             release: options.release,
             level: options.feature_level.unwrap_or(LEVEL).min(LEVEL),
@@ -261,6 +265,13 @@ impl std::fmt::Debug for ControlNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ControlNode").field("node", &self.node_id()).finish_non_exhaustive()
     }
+}
+
+/// Locks the data directory, unless its node is retired.
+fn open_data_dir(path: &std::path::Path) -> Result<DataDir, StartError> {
+    let dir = DataDir::open(path)?;
+    retirement::check(&dir).map_err(StartError::Retired)?;
+    Ok(dir)
 }
 
 /// Converts a start error of the Raft group. If the data is corrupt, quarantines it where that is safe, so that the

@@ -14,6 +14,7 @@ mod dial;
 mod presence;
 mod secret_reload;
 mod serve;
+mod strangers;
 mod survey;
 mod table;
 
@@ -21,6 +22,7 @@ pub(crate) use presence::Presence;
 pub(crate) use survey::{OwnAddresses, ProbeResult};
 
 use self::secret_reload::Revocation;
+use self::strangers::Strangers;
 use self::table::SessionTable;
 use crate::lifecycle::restart_on_panic;
 use crate::metrics::write_gauges;
@@ -90,6 +92,7 @@ struct Shared {
     dials_in_progress: Mutex<HashSet<Endpoint>>,
     /// Set while this node's credential is revoked.
     revoked: Mutex<Option<Revocation>>,
+    strangers: Strangers,
     /// Tracks the background tasks, so that shutdown can wait for them.
     tracker: TaskTracker,
     /// Cancelled on shutdown to stop the background loops.
@@ -117,11 +120,13 @@ impl Peers {
             endpoint_nodes: Mutex::default(),
             dials_in_progress: Mutex::default(),
             revoked: Mutex::default(),
+            strangers: Strangers::default(),
             tracker: TaskTracker::new(),
             stop: CancellationToken::new(),
         }));
         peers.spawn_loop("dialing", dial::dial_known_nodes);
         peers.spawn_loop("discovery", dial::discover_when_isolated);
+        peers.spawn_loop("survey", survey::look_for_strangers);
         peers.spawn_loop("secret", secret_reload::run);
         peers
     }
@@ -159,12 +164,13 @@ impl Peers {
 
     /// Starts a session with an authenticated control node, and serves it until it closes.
     pub(crate) fn adopt(&self, link: AuthenticatedLink) {
-        if let Some(reason) = self.ban_reason(link.peer.node).or_else(|| outdated_failure(&link.peer.release)) {
+        let refusal = self.check_restore(&link).err().or_else(|| self.ban_reason(link.peer.node));
+        if let Some(reason) = refusal.or_else(|| outdated_failure(&link.peer.release)) {
             self.reject(link, reason);
         } else if self.0.stop.is_cancelled() {
             self.reject(link, stopping_failure());
         } else {
-            serve::start(self, link);
+            self.start_unless_clone(link);
         }
     }
 
@@ -236,6 +242,10 @@ impl Peers {
             requests.spawn(async move { peers.request(node, class::LEAVING, Bytes::new(), LEAVING_ACK_TIMEOUT).await });
         }
         while requests.join_next().await.is_some() {}
+    }
+
+    fn is_known(&self, node: NodeId) -> bool {
+        self.0.known.borrow().contains_key(&node)
     }
 
     /// Sets the known control nodes and their addresses. From then on, a session with each of them is maintained.

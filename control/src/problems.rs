@@ -78,7 +78,15 @@ impl Problems {
             me: node.me,
             now_ms: now_ms(),
             quorum: self.has_quorum(),
-            controls: state.nodes().controls().map(|node| node.id).chain(raft.voters).chain(raft.learners).collect(),
+            controls: state
+                .nodes()
+                .controls()
+                .map(|node| &node.id)
+                .chain(&raft.voters)
+                .chain(&raft.learners)
+                .copied()
+                .collect(),
+            voters: raft.voters,
             worker_states,
             state,
             ..reports

@@ -2,6 +2,7 @@
 //! events and signals.
 
 mod churn;
+mod clocks;
 mod departures;
 mod failover;
 mod forwarding;

@@ -5,7 +5,8 @@ use crate::harness::http::{self, HttpResponse};
 use crate::harness::process::{BINARY, Cli, Process, wait_for};
 use crate::harness::scale::within;
 use serde_json::Value;
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -170,4 +171,24 @@ listen = "{ip}:8138"
             self.live_member(index, seen_by)
         })
     }
+}
+
+/// Replaces `to` with a copy of the data directory `from`.
+pub(crate) fn copy_disk(from: &Path, to: &Path) {
+    drop(std::fs::remove_dir_all(to));
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
+/// Waits until `status` lists exactly these kinds of problems with the control nodes, and returns their messages.
+pub(crate) fn wait_group_problems(cli: &Cli, expected: &[&str]) -> String {
+    let is_of_group =
+        |kind: &str| ["control_node_", "voters_", "clock_", "no_quorum"].iter().any(|it| kind.starts_with(it));
+    wait_for(&format!("the problems {expected:?}"), || {
+        let listed = cli.get("/v1/problems")?;
+        let problems = listed["problems"].as_array().ok_or("no list")?.iter();
+        let problems =
+            problems.filter_map(|it| it["kind"].as_str().filter(|kind| is_of_group(kind)).zip(it["message"].as_str()));
+        let (kinds, messages): (BTreeSet<_>, Vec<_>) = problems.unzip();
+        if kinds == expected.iter().copied().collect() { Ok(messages.join("\n")) } else { Err(listed.to_string()) }
+    })
 }

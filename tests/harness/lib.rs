@@ -8,6 +8,7 @@ pub(crate) mod blackhole_proxy;
 pub(crate) mod browser;
 pub(crate) mod capture;
 pub(crate) mod changes;
+pub(crate) mod clock;
 pub(crate) mod cluster;
 pub(crate) mod compose;
 pub(crate) mod control_group;

@@ -92,6 +92,19 @@ impl Process {
         }
     }
 
+    /// Prepares a second process on the same machine, with other ports, and with `data_dir` as its data directory.
+    pub(crate) fn clone_on(&self, data_dir: &Path) -> Self {
+        let config = self.config.with_file_name(format!("{}-clone.toml", self.name));
+        let text = std::fs::read_to_string(&self.config).unwrap();
+        let (before, listeners) = text.split_once("[[listen]]").unwrap();
+        let listeners = listeners.replace(":8140;", ";").replacen(";transport", ":9140;transport", 1);
+        std::fs::write(&config, format!("{before}[[listen]]{listeners}")).unwrap();
+        let mut clone = Self::new(&self.name, config).with_env("LONGSHORE_NODE__DATA_DIR", data_dir.to_str().unwrap());
+        clone.set_env("LONGSHORE_API__LISTEN", "127.0.0.1:0");
+        clone.wrapper.clone_from(&self.wrapper);
+        clone
+    }
+
     pub(crate) fn in_namespace(self, namespace: &str) -> Self {
         self.wrapped(&["ip", "netns", "exec", namespace])
     }
@@ -102,8 +115,12 @@ impl Process {
     }
 
     pub(crate) fn with_env(mut self, name: &str, value: &str) -> Self {
-        self.env_vars.push((name.to_owned(), value.to_owned()));
+        self.set_env(name, value);
         self
+    }
+
+    pub(crate) fn set_env(&mut self, name: &str, value: &str) {
+        self.env_vars.push((name.to_owned(), value.to_owned()));
     }
 
     /// Limits the number of open file descriptors, starting with the next start.

@@ -43,6 +43,7 @@ pub(crate) fn hello() -> Hello {
         role: Role::Worker,
         cluster: "test".to_owned(),
         cluster_id: None,
+        incarnation: None,
         credential: "worker".to_owned(),
         binding: Binding::None,
         nonce: [5; 32],

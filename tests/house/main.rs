@@ -130,7 +130,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
 const MODULE_LAYERS: &[(&str, &str)] = &[
     (
         "control/src",
-        "lib node api sessions leader queue problems diagnostics rejections services workers resources webhooks secret_keys consensus peers lifecycle options login clock metrics collector",
+        "lib node api sessions leader timekeeper queue problems diagnostics rejections services workers resources webhooks secret_keys consensus peers lifecycle options login clock metrics collector",
     ),
     ("troy/src", "main commands engine connectors hub pipeline operators format troy socket event log prelude"),
     ("src", "main lib local run"),

@@ -32,8 +32,8 @@ pub use server::server_handshake;
 
 use crate::auth::SessionKey;
 use crate::link::{Carrier, Io, Link, LinkInfo};
-use longshore_wire::handshake::{Binding, Hello, Membership};
-use longshore_wire::{ClusterId, NodeId, Role};
+use longshore_wire::handshake::{Binding, Hello, Incarnation, Membership};
+use longshore_wire::{ClusterId, NodeId, RequestId, Role};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -51,6 +51,10 @@ pub struct Identity {
     /// The cluster id, once known. From then on, peers with a different id are rejected. Clones share the cell. The
     /// handshake never sets it, and returns the id that the peer sent in [`Peer::cluster_id`].
     pub cluster_id: Arc<OnceLock<ClusterId>>,
+    /// On a control node, [`Incarnation::boot`].
+    pub boot: Option<RequestId>,
+    /// [`Incarnation::restore`], which a control node sets before its cluster id. Clones share the cell.
+    pub restore: Arc<OnceLock<u64>>,
     /// The membership that a control node reports until it knows its cluster id. Clones share it.
     membership: Arc<Mutex<Membership>>,
     /// The release version of this binary. Informational only.
@@ -68,6 +72,8 @@ impl Identity {
             role,
             cluster: cluster.into(),
             cluster_id: Arc::default(),
+            boot: None,
+            restore: Arc::default(),
             membership: Arc::default(),
             release: release.into(),
             ticket: None,
@@ -86,6 +92,10 @@ impl Identity {
     /// Sets the membership that this control node reports until it knows its cluster id.
     pub fn set_membership(&self, membership: Membership) {
         *self.membership.lock().unwrap_or_else(PoisonError::into_inner) = membership;
+    }
+
+    fn incarnation(&self) -> Option<Incarnation> {
+        self.boot.map(|boot| Incarnation { boot, restore: self.restore.get().copied() })
     }
 
     /// Whether both cluster ids are known and differ.
@@ -107,6 +117,8 @@ pub struct Peer {
     pub key: SessionKey,
     /// The peer's cluster id, if the peer knows it.
     pub cluster_id: Option<ClusterId>,
+    /// Set between two control nodes.
+    pub incarnation: Option<Incarnation>,
     /// The release version of the peer's binary. Informational only.
     pub release: String,
     /// The transport that the link uses. On the server, it is an encrypted one only if both ends encrypt.
@@ -138,6 +150,7 @@ impl AuthenticatedLink {
             // There is no shared key. With a random one, nothing can be sealed for the peer.
             key: SessionKey::new(rand::random()),
             cluster_id: None,
+            incarnation: None,
             release: String::new(),
             carrier: link.info.carrier,
             remote: None,

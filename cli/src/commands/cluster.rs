@@ -111,18 +111,22 @@ fn print_summary(status: &ClusterStatus) -> anyhow::Result<()> {
     let leader = status.leader_name.as_deref().or(status.leader.as_deref());
     let leader = leader.unwrap_or("none: a majority of the voters cannot be reached").to_owned();
     let voters: Vec<&Member> = status.members.iter().filter(|member| member.role == Some(MemberRole::Voter)).collect();
+    let can_write = |voter: &Member| voter.health.as_ref().is_some_and(|health| !health.behind && !health.disk_short);
     let alive = voters.iter().filter(|voter| voter.alive).count();
-    let alive = match voters.len() {
-        voters if alive == voters => String::new(),
-        voters if alive == voters / 2 + 1 => format!(", {alive} alive: one more failure loses quorum"),
-        _ => format!(", {alive} alive"),
-    };
+    let able = voters.iter().filter(|voter| voter.alive && can_write(voter)).count();
+    let mut counts = if alive < voters.len() { format!(", {alive} alive") } else { String::new() };
+    if able < alive && status.leader.is_some() {
+        counts += &format!(", {able} able to write");
+    }
+    if able < voters.len() && able == voters.len() / 2 + 1 {
+        counts += ": one more failure loses quorum";
+    }
     let changing = if status.voters_changing { ", changing (the previous voters are still needed)" } else { "" };
     for (name, text) in [
         ("cluster", format!("{} ({})", cell(&status.cluster), cell(&status.cluster_id))),
         ("leader", leader),
         ("quorum", yes_no(status.quorum)),
-        ("voters", format!("{} of {} wanted{alive}{changing}", voters.len(), cell(&status.voters_wanted))),
+        ("voters", format!("{} of {} wanted{counts}{changing}", voters.len(), cell(&status.voters_wanted))),
         (
             "log",
             format!(

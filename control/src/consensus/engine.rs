@@ -5,6 +5,7 @@ use super::confirm::AdvertisedCommit;
 use super::freshness::Freshness;
 use super::machine::StateView;
 use super::metrics::GroupMetrics;
+use super::reversion::ReversionGuard;
 use super::snapshot_transfer::{RetainedSnapshot, SnapshotReceiver};
 use super::status::Leadership;
 use crate::peers::Peers;
@@ -45,6 +46,7 @@ pub(super) struct Engine {
     pub(super) advertised: AdvertisedCommit,
     /// When each control node last confirmed that its applied state is up to date.
     pub(super) freshness: Freshness,
+    pub(super) reversion: ReversionGuard,
     pub(super) metrics: GroupMetrics,
     /// The thresholds for snapshots and log compaction.
     pub(super) limits: CompactionLimits,
@@ -87,6 +89,11 @@ impl Engine {
                 format!("timed out waiting for this node to apply log entry {index}; it may be catching up"),
             )),
         }
+    }
+
+    /// The index of the last entry that this node has, in its log or in a snapshot.
+    pub(super) fn last_index(&self) -> u64 {
+        self.log.bounds().1.map(|last| last.index).max(self.view.applied()).unwrap_or(0)
     }
 
     /// Records that a message from the leader has arrived.

@@ -99,10 +99,11 @@ pub(super) async fn update_peers(engine: Arc<Engine>, mut membership: watch::Rec
         let state = engine.view.state();
         let mut known: BTreeMap<NodeId, Vec<ClusterUri>> = members.into_iter().map(|node| (node, Vec::new())).collect();
         known.extend(state.nodes().controls().map(|node| (node.id, node.addresses.to_vec())));
-        engine.peers.set_known(known);
         if let Some(cluster) = state.cluster() {
+            let _ = engine.peers.me().restore.set(state.nodes().restore_revision());
             let _ = engine.peers.me().cluster_id.set(cluster.id);
         }
+        engine.peers.set_known(known);
         tokio::select! {
             biased;
             () = engine.stop.cancelled() => return,

@@ -69,8 +69,12 @@ impl Group {
 
     /// Whether this node's state is fresh enough to manage workers. Below the floor, it never is.
     pub(crate) fn is_fresh(&self) -> bool {
+        self.is_caught_up() && !self.is_below_floor()
+    }
+
+    /// Whether this node has applied everything that was committed [`MAX_STATE_AGE`] ago.
+    pub(super) fn is_caught_up(&self) -> bool {
         self.last_read_started_at(self.engine().node).is_some_and(|started| started.elapsed() < MAX_STATE_AGE)
-            && !self.is_below_floor()
     }
 }
 

@@ -1,20 +1,23 @@
 //! The health of each control node's log, snapshots and disk, for operators. Any node can query all the others.
 
 use super::Group;
+use crate::clock;
 use bytes::Bytes;
 use longshore_spawn::JoinSet;
 use longshore_storage::{Log, LogError, SpaceLevel};
 use longshore_wire::info::DiskFault;
-use longshore_wire::peer::MAX_LAG_ENTRIES;
 use longshore_wire::peer::NodeHealth;
 use longshore_wire::{Code, Failure, NodeId, class, decode};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::time::Duration;
 use sysinfo::{Process, ProcessRefreshKind, ProcessesToUpdate, System};
 
 /// Timeout for a health request. It is short because operators check health mostly when some nodes are unresponsive.
 const HEALTH_REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// A node that has not applied this many of the entries that it knows to be committed is not ready.
+const MAX_LAG_ENTRIES: u64 = 10_000;
 
 /// The memory of the machine in bytes, or the limit of this process's control group if that is lower.
 static MEMORY_TOTAL: LazyLock<Option<u64>> = LazyLock::new(|| {
@@ -105,8 +108,9 @@ impl Group {
         let storage = self.storage_status();
         let (disk_free, disk_total) = self.engine().disk.free_and_total_bytes().unzip();
         let age = storage.snapshot.and_then(|snapshot| snapshot.age);
+        let (_, last) = self.engine().log.bounds();
         NodeHealth {
-            last: status.last_index,
+            last: last.map(|last| last.index),
             applied: status.applied,
             log_bytes: storage.log_bytes(),
             snapshot: storage.snapshot.map(|snapshot| snapshot.index),
@@ -116,7 +120,19 @@ impl Group {
             disk_short: self.low_disk_error().is_some(),
             snapshot_bytes: self.engine().snapshots.total_bytes(),
             memory_total: *MEMORY_TOTAL,
+            is_behind: !self.is_caught_up(),
+            term: self.engine().log.vote().map_or(0, |vote| vote.term),
+            last_term: last.map_or(0, |last| last.term),
+            voters: status.voters,
+            stored: self.engine().reversion.stored(),
+            clock_ms: Some(clock::machine_ms()),
+            cluster_time_ms: clock::is_set().then(clock::now_ms),
         }
+    }
+
+    /// Asks all control nodes which of them could take a write now.
+    pub(crate) async fn writable_nodes(&self) -> BTreeSet<NodeId> {
+        self.health_of_all().await.into_iter().filter_map(|(node, health)| health.can_write().then_some(node)).collect()
     }
 
     /// The health of all control nodes. Nodes that do not respond in time are omitted.
@@ -132,10 +148,16 @@ impl Group {
                 (node, reply.and_then(|reply| decode::<NodeHealth>(&reply).map_err(unreadable)))
             });
         }
+        let committed = self.committed_index();
         let mut reports = BTreeMap::from([(self.engine().node, self.health())]);
         while let Some(Ok((node, response))) = requests.join_next().await {
             match response {
-                Ok(health) => drop(reports.insert(node, health)),
+                Ok(mut health) => {
+                    // During an upgrade from 0.9.0, the other nodes report neither a clock nor whether they are behind.
+                    health.is_behind |=
+                        health.clock_ms.is_none() && health.applied.unwrap_or(0) + MAX_LAG_ENTRIES < committed;
+                    reports.insert(node, health);
+                }
                 Err(failure) => tracing::debug!(%node, %failure, "a control node did not report its health"),
             }
         }

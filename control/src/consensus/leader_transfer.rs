@@ -109,9 +109,8 @@ impl Group {
             return None;
         }
         let connected = self.engine().peers.connected();
-        let lag = |node: &NodeId| status.lag.get(node).copied().flatten();
         let is_candidate = |node: &NodeId| *node != status.node && connected.contains(node) && is_eligible(node);
         let candidates = status.voters.iter().copied().filter(is_candidate);
-        candidates.filter_map(|node| Some((lag(&node)?, node))).min().map(|(_, node)| node)
+        candidates.filter_map(|node| Some((status.lag(node)?, node))).min().map(|(_, node)| node)
     }
 }

@@ -17,6 +17,9 @@ pub(super) struct Append {
     pub(super) entries: Vec<Entry>,
     /// The leader's commit position.
     pub(super) committed: Option<Position>,
+    /// The highest committed index that the receiver is known to have stored.
+    #[serde(default)]
+    pub(super) stored: u64,
 }
 
 /// The response to [`Append`].
@@ -42,6 +45,9 @@ pub(super) struct VoteMessage {
     pub(super) last: Option<Position>,
     /// Set if the leader itself asked the candidate to take over, in which case voters ignore the leader's lease.
     pub(super) leader_transfer: bool,
+    /// As in [`Append`].
+    #[serde(default)]
+    pub(super) stored: u64,
 }
 
 /// The response to [`VoteMessage`].

@@ -169,7 +169,8 @@ impl Collector for Group {
         // Only the leader knows the lag of each member.
         let help = "Log entries by which a member lags behind; reported by the leader only.";
         let state = self.state();
-        let lags = status.lag.iter().filter_map(|(node, lag)| Some(([state.nodes().node_name(*node)], (*lag)?)));
+        let others = status.matched.keys().filter(|node| **node != status.node);
+        let lags = others.filter_map(|node| Some(([state.nodes().node_name(*node)], status.lag(*node)?)));
         write_family(&mut encoder, ("longshore_raft_member_lag_entries", help), ["member"], lags)
     }
 }

@@ -12,6 +12,7 @@ use super::messages::{
     self, Append, AppendReply, InstallResult, SnapshotHeader, TransferLeader, TransferReply, VoteMessage, VoteReply,
 };
 use super::proposals;
+use super::reversion;
 use super::snapshot_transfer::{self, IncomingSnapshot};
 use bytes::Bytes;
 use longshore_state::SpacePriority;
@@ -86,6 +87,9 @@ impl Group {
     }
 
     async fn handle_append(&self, message: Append) -> Result<Vec<u8>, Failure> {
+        reversion::check_not_diverged(self, &message)?;
+        self.engine().reversion.compare(self.engine().last_index(), message.stored);
+        self.engine().reversion.check_leader(message.leader.term)?;
         // Only proposals count: blank and membership entries are small, and must be stored even when the disk is full.
         // The same holds for proposals that free space.
         let disk = &self.engine().disk;
@@ -116,6 +120,9 @@ impl Group {
     }
 
     async fn handle_vote(&self, class: &str, message: &VoteMessage) -> Result<Vec<u8>, Failure> {
+        let guard = &self.engine().reversion;
+        guard.compare(self.engine().last_index(), message.stored);
+        guard.check_candidate(message.candidate.term, message.last)?;
         let mut request =
             VoteRequest::new(convert::to_raft_vote(message.candidate), message.last.map(convert::to_log_id));
         if message.leader_transfer {
@@ -177,7 +184,8 @@ impl Group {
 
     /// Responds to a leader's query whether this node's vote is still for it.
     fn handle_confirm(&self, request: ConfirmLeaderRequest) -> Vec<u8> {
-        encode(&ConfirmLeaderReply { confirmed: confirm::has_voted_for(self.engine(), request) })
+        let may_confirm = self.engine().reversion.check_leader(request.term).is_ok();
+        encode(&ConfirmLeaderReply { confirmed: may_confirm && confirm::has_voted_for(self.engine(), request) })
     }
 
     /// Receives and installs a snapshot, and sends the result back.
@@ -194,6 +202,7 @@ impl Group {
 
     async fn receive_and_install(&self, incoming: &IncomingSnapshot, stream: &mut Stream) -> InstallResult {
         let engine = self.engine();
+        engine.reversion.check_leader(incoming.header.leader.term)?;
         // The snapshot temporarily needs twice its size: once for the received file and once for the installed one.
         let needed = incoming.id.size.saturating_mul(2);
         // A node that is too full for the leader's entries learns of a deletion only through a smaller snapshot.

@@ -14,9 +14,11 @@ use super::machine::StateMachine;
 use super::metrics::GroupMetrics;
 use super::proposals;
 use super::reads;
+use super::reversion::{self, ReversionGuard};
 use super::snapshot_transfer::{RetainedSnapshot, SnapshotReceiver};
 use super::status::Leadership;
 use crate::peers::Peers;
+use futures_util::FutureExt as _;
 use longshore_state::{BinaryTooOldError, State};
 use longshore_storage::{DiskSpace, LOG_DIR, Log, LogError, SNAPSHOT_DIR, SnapshotFileError};
 use longshore_wire::Failure;
@@ -152,7 +154,9 @@ impl Group {
         let snapshots = machine.snapshots().clone();
         let retained_snapshot = RetainedSnapshot::default();
         let advertised = AdvertisedCommit::default();
+        let reversion = ReversionGuard::new(longshore_storage::read_progress(&options.dir));
         let network = Network {
+            reversion: reversion.clone(),
             peers: options.peers.clone(),
             log: log.clone(),
             retained_snapshot: retained_snapshot.clone(),
@@ -183,6 +187,7 @@ impl Group {
             retained_snapshot,
             advertised,
             freshness: Freshness::default(),
+            reversion,
             metrics: GroupMetrics::default(),
             limits: options.limits,
             disk: options.disk,
@@ -193,6 +198,8 @@ impl Group {
         options.peers.set_raft_handler(Arc::new(group.clone()));
         group.spawn_loop(disk_guard::run(group.clone()));
         group.spawn_loop(freshness::refresh_loop(group.clone()));
+        let exchange = reversion::run(group.clone(), options.dir);
+        group.spawn_loop(group.engine().stop.clone().run_until_cancelled_owned(exchange).map(drop));
         let is_initialized = group.is_initialized().await?;
         if !is_initialized {
             let membership = if options.bootstrap { Membership::Bootstrapping } else { Membership::Empty };
@@ -284,6 +291,8 @@ fn build_raft_config(options: &GroupOptions) -> Result<Config, GroupError> {
         enable_pre_vote: Some(true),
         // A restarted leader would campaign without a pre-vote, and its higher vote could depose its successor.
         enable_leader_restore: Some(false),
+        // The leader refills such a log, and `reversion` keeps its node from voting on it.
+        allow_log_reversion: Some(true),
         ..Config::default()
     };
     config.validate().map_err(|error| GroupError::Engine(error.to_string()))

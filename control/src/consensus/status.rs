@@ -4,7 +4,7 @@ use super::adapter::convert;
 use super::adapter::types::{LogId, Metrics, ServerMetrics};
 use longshore_storage::Log;
 use longshore_wire::NodeId;
-use openraft::{Instant as _, ServerState};
+use openraft::ServerState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -45,10 +45,15 @@ pub(crate) struct GroupStatus {
     pub(crate) pending_voters: Option<BTreeSet<NodeId>>,
     /// The non-voting members.
     pub(crate) learners: BTreeSet<NodeId>,
-    /// On the leader, how long each member that has responded has been silent since.
-    pub(crate) silence: BTreeMap<NodeId, Duration>,
-    /// On the leader, how many entries each other member lags behind. `None` for a member that has not responded yet.
-    pub(crate) lag: BTreeMap<NodeId, Option<u64>>,
+    /// On the leader, the last index that each member has stored. Lacks the members that have not responded yet.
+    pub(crate) matched: BTreeMap<NodeId, u64>,
+}
+
+impl GroupStatus {
+    /// On the leader, how many entries a member lags behind.
+    pub(crate) fn lag(&self, node: NodeId) -> Option<u64> {
+        Some(self.last_index.unwrap_or(0).saturating_sub(*self.matched.get(&node)?))
+    }
 }
 
 /// Returns the log index of an optional log id.
@@ -59,16 +64,13 @@ fn index(id: Option<&LogId>) -> Option<u64> {
 /// Builds the group's status from openraft's metrics, the log and the last applied index.
 pub(super) fn status(metrics: &Metrics, log: &Log, applied: Option<u64>) -> GroupStatus {
     let membership = metrics.membership_config.membership();
-    let last = metrics.last_log_index;
-    let behind = |matched: &Option<LogId>| matched.map(|id| last.unwrap_or(0).saturating_sub(id.index));
-    let replication = metrics.replication.iter().flatten().filter(|(node, _)| **node != metrics.id);
-    let acks = metrics.heartbeat.iter().flatten();
+    let replication = metrics.replication.iter().flatten();
     GroupStatus {
         node: metrics.id,
         leader: metrics.current_leader,
         is_leader: metrics.state == ServerState::Leader,
         term: metrics.current_term,
-        last_index: last,
+        last_index: metrics.last_log_index,
         committed: log.committed().map(|position| position.index),
         applied,
         snapshot: index(metrics.snapshot.as_ref()),
@@ -79,8 +81,7 @@ pub(super) fn status(metrics: &Metrics, log: &Log, applied: Option<u64>) -> Grou
             _ => None,
         },
         learners: membership.non_write_voter_ids().collect(),
-        silence: acks.filter_map(|(node, acked)| Some((*node, acked.as_ref()?.elapsed()))).collect(),
-        lag: replication.map(|(node, matched)| (*node, behind(matched))).collect(),
+        matched: replication.filter_map(|(node, matched)| Some((*node, index(matched.as_ref())?))).collect(),
     }
 }
 

@@ -62,7 +62,7 @@ impl QuorumWatch {
     }
 
     /// The length of a gap that continues, or has just ended.
-    pub(super) fn gap_ms(&self) -> Option<u64> {
+    pub(crate) fn gap_ms(&self) -> Option<u64> {
         let times = self.times();
         let recent = times.gap.filter(|(_, end)| end.elapsed() < REPORT_TIME).map(|(length, _)| length);
         u64::try_from(times.open_gap().or(recent)?.as_millis()).ok()

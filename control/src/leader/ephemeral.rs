@@ -1,12 +1,13 @@
 //! Removes ephemeral workers that have been disconnected for a long time, such as containers that will never restart.
 //!
-//! This loop measures the time itself, because the clocks of different nodes differ. A new leader starts measuring when
-//! it takes over, so a worker may be removed late but never early.
+//! This loop measures the time itself. A new leader adds the time that has certainly passed before it took over, so a
+//! worker may be removed late but never early.
 
 use super::LeaderContext;
 use longshore_state::Command;
 use longshore_wire::NodeId;
 use std::collections::HashMap;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of workers that one command removes.
@@ -18,27 +19,27 @@ const SCANS_PER_GRACE_PERIOD: u32 = 100;
 pub(super) async fn run(mut leader: LeaderContext) {
     let mut last_tenure = None;
     // The key includes the time of the worker's last change of state, because it may come and go between two scans.
-    let mut lost_since = HashMap::<(NodeId, u64), Instant>::new();
+    let mut deadlines = HashMap::<(NodeId, u64), Instant>::new();
     let mut next_scan_at = Instant::now();
     loop {
         let tenure = leader.next_pass().await;
-        if last_tenure.replace(tenure) != Some(tenure) {
-            lost_since.clear();
-        }
+        let is_new_tenure = last_tenure.replace(tenure) != Some(tenure);
         let now = Instant::now();
-        if now < next_scan_at {
+        if is_new_tenure {
+            deadlines.clear();
+        } else if now < next_scan_at {
             continue;
         }
         next_scan_at = now + leader.timers.ephemeral_grace / SCANS_PER_GRACE_PERIOD;
         let state = leader.group.state();
-        let since = |loss| (loss, lost_since.get(&loss).copied().unwrap_or(now));
-        lost_since = state
-            .nodes()
-            .workers()
-            .filter(|worker| state.is_expirable(worker))
-            .map(|worker| since((worker.id, worker.since_ms)))
-            .collect();
-        let due = lost_since.iter().filter(|(_, since)| since.elapsed() >= leader.timers.ephemeral_grace);
+        let grace = leader.timers.ephemeral_grace;
+        let deadline = |loss @ (_, since_ms)| {
+            let spent = if is_new_tenure { leader.spent_before_tenure(since_ms, grace) } else { Duration::ZERO };
+            (loss, deadlines.get(&loss).copied().unwrap_or(now + grace.saturating_sub(spent)))
+        };
+        let lost = state.nodes().workers().filter(|worker| state.is_expirable(worker));
+        deadlines = lost.map(|worker| deadline((worker.id, worker.since_ms))).collect();
+        let due = deadlines.iter().filter(|(_, deadline)| now >= **deadline);
         let workers: Vec<NodeId> = due.map(|((worker, _), _)| *worker).take(MAX_WORKERS_PER_COMMAND).collect();
         let count = workers.len();
         let command = Command::RemoveExpiredWorkers { workers };

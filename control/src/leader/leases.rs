@@ -1,7 +1,8 @@
 //! Expires key leases that are not renewed in time.
 //!
 //! The state machine has no clock. It counts the renewals of each lease, and this loop measures how long the count has
-//! been unchanged. A new leader starts measuring when it takes over, so a lease may expire late but never early.
+//! been unchanged. A new leader adds the time that has certainly passed before it took over, so a lease may expire late
+//! but never early.
 
 use super::{LeaderContext, Tenure};
 use longshore_state::{Command, Lease};
@@ -17,9 +18,11 @@ pub(super) async fn run(mut leader: LeaderContext) {
     let mut timers = LeaseTimers::default();
     loop {
         let tenure = leader.next_pass().await;
-        // Leases cannot be renewed without a quorum or while this process is suspended, so restart all timers.
         if timers.tenure != Some(tenure) {
-            timers = LeaseTimers { tenure: Some(tenure), ..LeaseTimers::default() };
+            let state = leader.group.state();
+            let spent = |lease: &Lease| Some(leader.spent_before_tenure(lease.renewed_ms?, lifetime(lease)));
+            timers = LeaseTimers::resume(state.leases().map(|(lease, _)| (lease, spent(&lease).unwrap_or_default())));
+            timers.tenure = Some(tenure);
         }
         revoke_expired(&leader, tenure, &mut timers).await;
     }
@@ -47,27 +50,39 @@ async fn revoke_expired(LeaderContext { group, .. }: &LeaderContext, tenure: Ten
 struct LeaseTimers {
     /// The tenure in which these times were measured.
     tenure: Option<Tenure>,
-    /// For each lease id: its renewal count, and when that count was first observed.
+    /// For each lease id: its renewal count, and when it expires with that count.
     renewals: HashMap<u64, (u64, Instant)>,
 }
 
+const fn lifetime(lease: &Lease) -> Duration {
+    Duration::from_millis(lease.ttl_ms)
+}
+
 impl LeaseTimers {
-    /// Updates the timers, and returns the expired leases, least recently renewed first.
+    /// Starts the timers of these leases, each with the part of its lifetime that has passed.
+    fn resume(leases: impl Iterator<Item = (Lease, Duration)>) -> Self {
+        let now = Instant::now();
+        let timer =
+            |(lease, spent): (Lease, _)| (lease.id, (lease.renewals, now + lifetime(&lease).saturating_sub(spent)));
+        Self { tenure: None, renewals: leases.map(timer).collect() }
+    }
+
+    /// Updates the timers, and returns the expired leases, the most overdue first.
     fn expired(&mut self, leases: impl Iterator<Item = Lease>, now: Instant) -> Vec<Lease> {
         let mut seen = HashMap::with_capacity(self.renewals.len());
         let mut due = Vec::new();
         for lease in leases {
-            let since = match self.renewals.get(&lease.id) {
-                Some((renewals, since)) if *renewals == lease.renewals => *since,
-                _ => now,
+            let deadline = match self.renewals.get(&lease.id) {
+                Some((renewals, deadline)) if *renewals == lease.renewals => *deadline,
+                _ => now + lifetime(&lease),
             };
-            seen.insert(lease.id, (lease.renewals, since));
-            if now.duration_since(since) >= Duration::from_millis(lease.ttl_ms) {
-                due.push((since, lease));
+            seen.insert(lease.id, (lease.renewals, deadline));
+            if now >= deadline {
+                due.push((deadline, lease));
             }
         }
         self.renewals = seen;
-        due.sort_by_key(|(since, lease)| (*since, lease.id));
+        due.sort_by_key(|(deadline, lease)| (*deadline, lease.id));
         due.into_iter().map(|(_, lease)| lease).collect()
     }
 }
@@ -78,7 +93,7 @@ mod tests {
 
     /// Builds a key-value lease that has been renewed `renewals` times.
     fn lease(id: u64, ttl_ms: u64, renewals: u64) -> Lease {
-        Lease { id, ttl_ms, renewals, worker: None }
+        Lease { id, ttl_ms, renewals, renewed_ms: None, worker: None }
     }
 
     #[test]
@@ -90,7 +105,7 @@ mod tests {
         assert_eq!(due(&[lease(1, 1000, 0), lease(2, 2000, 0)], 0), []);
         assert_eq!(due(&[lease(1, 1000, 0), lease(2, 2000, 0)], 999), []);
         assert_eq!(due(&[lease(1, 1000, 1), lease(2, 2000, 0)], 1000), [], "renewed");
-        assert_eq!(due(&[lease(1, 1000, 1), lease(2, 2000, 0)], 2000), [lease(2, 2000, 0), lease(1, 1000, 1)]);
+        assert_eq!(due(&[lease(1, 1000, 1), lease(2, 2000, 0)], 2000), [lease(1, 1000, 1), lease(2, 2000, 0)]);
         assert_eq!(
             due(&[lease(2, 2000, 0)], 2100),
             [lease(2, 2000, 0)],

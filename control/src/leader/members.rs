@@ -9,9 +9,6 @@ use longshore_state::State;
 use longshore_wire::{Failure, NodeId};
 use std::collections::BTreeSet;
 
-/// A learner that lags by more entries than this is not promoted, because it would delay commits.
-const MAX_PROMOTION_LAG: u64 = 1024;
-
 /// A single change to the membership of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MembershipChange {
@@ -32,7 +29,12 @@ pub(super) async fn run(mut leader: LeaderContext) {
 async fn reconcile(LeaderContext { group, peers, timers, .. }: &LeaderContext, tenure: Tenure) {
     let presence = |node| peers.presence(node);
     let state = group.state();
-    let Some(change) = next_change(&state, &group.status(), presence, timers) else { return };
+    let plan = |writable: &BTreeSet<NodeId>| next_change(&state, &group.status(), (presence, writable), timers);
+    // The nodes are asked only before a change, and each time anew, because one may have hung a moment ago.
+    if plan(&peers.connected().into_iter().chain([peers.me().node]).collect()).is_none() {
+        return;
+    }
+    let Some(change) = plan(&group.writable_nodes().await) else { return };
     match &change {
         MembershipChange::AddLearner(node) => {
             tracing::info!(node = state.nodes().node_name(*node), "adding a control node to the Raft group")
@@ -62,7 +64,7 @@ async fn apply_change(group: &Group, term: u64, change: MembershipChange) -> Res
 fn next_change(
     state: &State,
     status: &GroupStatus,
-    presence: impl Fn(NodeId) -> Presence,
+    (presence, writable): (impl Fn(NodeId) -> Presence, &BTreeSet<NodeId>),
     timers: &Timers,
 ) -> Option<MembershipChange> {
     // Finish an interrupted joint-consensus change first. Otherwise the old voters would be needed indefinitely.
@@ -80,10 +82,9 @@ fn next_change(
     }
     let voter_count = state.cluster().map_or(1, |cluster| cluster.desired_voters as usize);
     let is_dead = |node: &&NodeId| **node != status.node && presence(**node).is_disconnected_for(timers.voter_grace);
-    // The session of a node that has lost power stays open for seconds, in which its vote must not be counted on.
-    let has_responded = |node: &NodeId| status.silence.get(node).is_some_and(|time| *time < 2 * timers.election_max);
-    let is_up = |node: &NodeId| *node == status.node || (connected(node) && has_responded(node));
-    let voters = desired_voters(status, voter_count, &registered, (is_up, is_dead));
+    // The leader is judged by its disk alone, which makes it hand over.
+    let can_write = |node: &NodeId| *node == status.node || writable.contains(node);
+    let voters = desired_voters(status, voter_count, &registered, (can_write, is_dead));
     if let Some(voters) = voters {
         return Some(MembershipChange::SetVoters(voters));
     }
@@ -97,27 +98,26 @@ fn desired_voters(
     status: &GroupStatus,
     voter_count: usize,
     registered: &BTreeSet<NodeId>,
-    (is_up, is_dead): (impl Fn(&NodeId) -> bool, impl Fn(&&NodeId) -> bool),
+    (can_write, is_dead): (impl Fn(&NodeId) -> bool, impl Fn(&&NodeId) -> bool),
 ) -> Option<BTreeSet<NodeId>> {
     let mut voters = status.voters.clone();
-    let caught_up = |node: &NodeId| matches!(status.lag.get(node), Some(Some(lag)) if *lag <= MAX_PROMOTION_LAG);
-    let healthy = status.learners.iter().find(|node| is_up(node) && caught_up(node));
+    let healthy = status.learners.iter().find(|node| can_write(node));
     if let Some(removed) = status.voters.difference(registered).find(|node| **node != status.node) {
         voters.remove(removed);
         if voters.len() < voter_count {
             voters.extend(healthy);
         }
         // The removed node stops once it is demoted, so the remaining voters must have a quorum without it.
-        if voters.iter().filter(|node| is_up(node)).count() * 2 > voters.len() {
+        if voters.iter().filter(|node| can_write(node)).count() * 2 > voters.len() {
             return Some(voters);
         }
         voters.clone_from(&status.voters);
     }
     let dead = status.voters.iter().find(is_dead);
     if voters.len() > voter_count {
-        // Demote voters that are down first, even within the grace period: the others may be needed for a quorum.
+        // Demote voters that cannot write first, even within the grace period: the others may be needed for a quorum.
         let others = || status.voters.iter().rev().filter(|node| **node != status.node);
-        let surplus = dead.or_else(|| others().find(|node| !is_up(node))).or_else(|| others().next())?;
+        let surplus = dead.or_else(|| others().find(|node| !can_write(node))).or_else(|| others().next())?;
         voters.remove(surplus);
     } else {
         let learner = healthy?;
@@ -193,8 +193,7 @@ mod tests {
             voters: ids(voters),
             pending_voters: None,
             learners: ids(learners),
-            silence: (2..9).map(|number| (id(number), Duration::ZERO)).collect(),
-            lag: (2..9).map(|number| (id(number), Some(0))).collect(),
+            matched: Default::default(),
         }
     }
 
@@ -210,6 +209,12 @@ mod tests {
         Some(MembershipChange::SetVoters(numbers.iter().map(|number| id(*number)).collect()))
     }
 
+    /// The next change if every connected node can write.
+    fn change(state: &State, status: &GroupStatus, presence: impl Fn(NodeId) -> Presence) -> Option<MembershipChange> {
+        let writable = (1..9).map(id).filter(|node| presence(*node) == Presence::Connected).collect();
+        next_change(state, status, (presence, &writable), &timers())
+    }
+
     /// Reports every node as connected.
     const fn connected(_: NodeId) -> Presence {
         Presence::Connected
@@ -218,16 +223,10 @@ mod tests {
     #[test]
     fn new_nodes_join_as_learners_before_they_vote() {
         let state = cluster(4);
-        assert_eq!(
-            next_change(&state, &status(&[1], &[]), connected, &timers()),
-            Some(MembershipChange::AddLearner(id(2)))
-        );
-        assert_eq!(next_change(&state, &status(&[1], &[2, 3, 4]), connected, &timers()), voters(&[1, 2]));
-        assert_eq!(next_change(&state, &status(&[1, 2, 3], &[4]), connected, &timers()), None);
-        assert_eq!(next_change(&state, &status(&[1, 2, 3, 4], &[]), connected, &timers()), voters(&[1, 2, 3]));
-        let mut lagging = status(&[1], &[2, 3, 4]);
-        lagging.lag.clear();
-        assert_eq!(next_change(&state, &lagging, connected, &timers()), None);
+        assert_eq!(change(&state, &status(&[1], &[]), connected), Some(MembershipChange::AddLearner(id(2))));
+        assert_eq!(change(&state, &status(&[1], &[2, 3, 4]), connected), voters(&[1, 2]));
+        assert_eq!(change(&state, &status(&[1, 2, 3], &[4]), connected), None);
+        assert_eq!(change(&state, &status(&[1, 2, 3, 4], &[]), connected), voters(&[1, 2, 3]));
     }
 
     #[test]
@@ -236,10 +235,10 @@ mod tests {
         let third_disconnected =
             |time| move |node| if node == id(3) { Presence::Disconnected(time) } else { connected(node) };
         let group = status(&[1, 2, 3], &[4]);
-        assert_eq!(next_change(&state, &group, third_disconnected(GRACE / 2), &timers()), None);
-        assert_eq!(next_change(&state, &group, third_disconnected(GRACE), &timers()), voters(&[1, 2, 4]));
+        assert_eq!(change(&state, &group, third_disconnected(GRACE / 2)), None);
+        assert_eq!(change(&state, &group, third_disconnected(GRACE)), voters(&[1, 2, 4]));
         let group = status(&[1, 2, 3], &[]);
-        assert_eq!(next_change(&cluster(3), &group, third_disconnected(GRACE), &timers()), None);
+        assert_eq!(change(&cluster(3), &group, third_disconnected(GRACE)), None);
     }
 
     #[test]
@@ -254,37 +253,29 @@ mod tests {
             }
         };
         let five = status(&[1, 2, 3, 4, 5], &[]);
-        assert_eq!(next_change(&cluster(5), &five, disconnected(&[2, 3]), &timers()), voters(&[1, 2, 4, 5]));
+        assert_eq!(change(&cluster(5), &five, disconnected(&[2, 3])), voters(&[1, 2, 4, 5]));
         let four = status(&[1, 2, 4, 5], &[3]);
-        assert_eq!(next_change(&cluster(5), &four, disconnected(&[2]), &timers()), voters(&[1, 4, 5]));
+        assert_eq!(change(&cluster(5), &four, disconnected(&[2])), voters(&[1, 4, 5]));
     }
 
     #[test]
-    fn silent_node_is_not_counted_on_although_it_is_connected() {
-        let change = |controls, mut group: GroupStatus| {
-            group.silence.insert(id(2), Duration::from_secs(3));
-            next_change(&cluster(controls), &group, connected, &timers())
-        };
+    fn node_that_cannot_write_is_not_counted_on_although_it_is_connected() {
+        let writable = [1, 3, 4].map(id).into();
+        let change = |controls, group| next_change(&cluster(controls), &group, (connected, &writable), &timers());
         assert_eq!(change(2, status(&[1], &[2])), None);
         assert_eq!(change(3, status(&[1], &[2, 3])), voters(&[1, 3]));
         assert_eq!(change(4, status(&[1, 2, 3, 4], &[])), voters(&[1, 3, 4]));
+        assert_eq!(change(2, status(&[1, 2, 3], &[])), None, "the node that leaves is needed");
     }
 
     #[test]
     fn unregistered_nodes_are_removed_except_the_leader() {
-        assert_eq!(next_change(&cluster(0), &status(&[1], &[]), connected, &timers()), None);
-        assert_eq!(
-            next_change(&cluster(2), &status(&[1, 2], &[3]), connected, &timers()),
-            Some(MembershipChange::Remove(id(3)))
-        );
-        assert_eq!(next_change(&cluster(2), &status(&[1, 2, 3], &[]), connected, &timers()), voters(&[1, 2]));
+        assert_eq!(change(&cluster(0), &status(&[1], &[]), connected), None);
+        assert_eq!(change(&cluster(2), &status(&[1, 2], &[3]), connected), Some(MembershipChange::Remove(id(3))));
+        assert_eq!(change(&cluster(2), &status(&[1, 2, 3], &[]), connected), voters(&[1, 2]));
         let mut state = cluster(4);
         state.apply(9, &[removal(3)])[0].as_ref().unwrap();
-        assert_eq!(
-            next_change(&state, &status(&[1, 2, 3], &[4]), connected, &timers()),
-            voters(&[1, 2, 4]),
-            "in one step"
-        );
+        assert_eq!(change(&state, &status(&[1, 2, 3], &[4]), connected), voters(&[1, 2, 4]), "in one step");
     }
 
     #[test]
@@ -294,18 +285,18 @@ mod tests {
         let second_disconnected =
             |node| if node == id(2) { Presence::Disconnected(GRACE / 2) } else { connected(node) };
         assert_eq!(
-            next_change(&state, &status(&[1, 2, 3], &[]), second_disconnected, &timers()),
+            change(&state, &status(&[1, 2, 3], &[]), second_disconnected),
             Some(MembershipChange::AddLearner(id(4)))
         );
-        assert_eq!(next_change(&cluster(2), &status(&[1, 2, 3], &[]), second_disconnected, &timers()), None);
-        assert_eq!(next_change(&state, &status(&[1, 2, 3], &[4]), second_disconnected, &timers()), voters(&[1, 2, 4]));
+        assert_eq!(change(&cluster(2), &status(&[1, 2, 3], &[]), second_disconnected), None);
+        assert_eq!(change(&state, &status(&[1, 2, 3], &[4]), second_disconnected), voters(&[1, 2, 4]));
     }
 
     #[test]
     fn interrupted_change_is_finished_first() {
         let mut group = status(&[1, 2, 3], &[4]);
         group.pending_voters = Some([1, 2, 3].map(id).into());
-        assert_eq!(next_change(&cluster(5), &group, connected, &timers()), voters(&[1, 2, 3]));
+        assert_eq!(change(&cluster(5), &group, connected), voters(&[1, 2, 3]));
     }
 
     #[test]
@@ -314,15 +305,9 @@ mod tests {
         let third_disconnected =
             |time| move |node| if node == id(3) { Presence::Disconnected(time) } else { connected(node) };
         let group = status(&[1, 2, 4], &[3]);
-        assert_eq!(next_change(&state, &group, third_disconnected(GRACE / 2), &timers()), None);
-        assert_eq!(
-            next_change(&state, &group, third_disconnected(GRACE), &timers()),
-            Some(MembershipChange::Remove(id(3)))
-        );
-        assert_eq!(next_change(&state, &status(&[1, 2, 4], &[]), third_disconnected(GRACE), &timers()), None);
-        assert_eq!(
-            next_change(&state, &status(&[1, 2, 4], &[]), connected, &timers()),
-            Some(MembershipChange::AddLearner(id(3)))
-        );
+        assert_eq!(change(&state, &group, third_disconnected(GRACE / 2)), None);
+        assert_eq!(change(&state, &group, third_disconnected(GRACE)), Some(MembershipChange::Remove(id(3))));
+        assert_eq!(change(&state, &status(&[1, 2, 4], &[]), third_disconnected(GRACE)), None);
+        assert_eq!(change(&state, &status(&[1, 2, 4], &[]), connected), Some(MembershipChange::AddLearner(id(3))));
     }
 }

@@ -4,6 +4,7 @@ use super::LeaderContext;
 use crate::clock::now_ms;
 use longshore_state::queue::QueueCommand;
 use longshore_state::{Command, Topic, TopicCommand};
+use longshore_wire::level::SAFE_DEFAULTS;
 use std::time::Duration;
 
 /// Minimum interval between expiry proposals. A topic with steady appends always has an expired record, and would
@@ -15,12 +16,17 @@ pub(super) async fn run(mut leader: LeaderContext) {
     loop {
         let tenure = leader.next_pass().await;
         let expire = |topic: &Topic| Command::Topic(TopicCommand::Expire { topic: topic.name().to_owned() });
-        let now = now_ms();
-        let mut commands: Vec<_> =
-            leader.group.state().topics().iter().filter(|topic| topic.has_expired(now)).map(expire).collect();
-        if has_expired_entries(&leader.group.state(), now) {
+        let (now, state) = (now_ms(), leader.group.state());
+        if state.nodes().holds_deletions(now) {
+            continue;
+        }
+        let is_due =
+            |topic: &&Topic| topic.has_expired(now) || (state.level() >= SAFE_DEFAULTS && topic.is_undated(now));
+        let mut commands: Vec<_> = state.topics().iter().filter(is_due).map(expire).collect();
+        if state.queue().has_expired(state.nodes(), now) {
             commands.push(Command::Queue(QueueCommand::Expire));
         }
+        drop(state);
         if commands.is_empty() {
             continue;
         }
@@ -29,8 +35,4 @@ pub(super) async fn run(mut leader: LeaderContext) {
         }
         tokio::time::sleep(MIN_EXPIRY_INTERVAL).await;
     }
-}
-
-fn has_expired_entries(state: &longshore_state::State, now_ms: u64) -> bool {
-    state.queue().has_expired(state.nodes(), now_ms)
 }

@@ -441,8 +441,11 @@ impl CoreComponents {
     /// Spawns the loops that react to the replicated state, and the loops that act while this node is the leader.
     fn spawn_loops(&self, dependents: &DependentComponents) {
         let (lifecycle, keys, schedule) = (&self.lifecycle, &dependents.secret_keys, self.snapshot_schedule.clone());
+        lifecycle.spawn_task(super::retirement::watch(self.dir.clone(), self.peers.clone(), lifecycle.clone()));
         lifecycle.spawn("disk watch", self.disk.clone().run());
-        lifecycle.spawn("quorum watch", dependents.problems.diagnostics.quorum.clone().run(self.group.clone()));
+        let quorum = &dependents.problems.diagnostics.quorum;
+        lifecycle.spawn("timekeeper", crate::timekeeper::run(self.group.clone(), quorum.clone()));
+        lifecycle.spawn("quorum watch", quorum.clone().run(self.group.clone()));
         lifecycle.spawn("credential loop", dependents.live_sessions.clone().run());
         lifecycle.spawn("archive loop", Arc::clone(&dependents.replication).run());
         lifecycle.spawn("file loop", dependents.files.clone().run());
@@ -465,7 +468,7 @@ impl CoreComponents {
         lifecycle.spawn("queue loop", queue.run());
         let registration_loop = consensus::maintain_registration(self.group.clone(), self.registration.clone());
         lifecycle.spawn("registration loop", registration_loop);
-        let leader = LeaderContext::new(self.group.clone(), self.peers.clone(), self.timers.clone());
+        let leader = LeaderContext::new(self.group.clone(), self.peers.clone(), quorum.clone(), self.timers.clone());
         leader.spawn(lifecycle, self.dial.clone(), keys, dependents.problems.clone());
         let members_file_loop = consensus::persist_members(self.dir.clone(), self.group.clone());
         let audit_loop =

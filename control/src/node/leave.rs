@@ -5,16 +5,18 @@
 //! group that cannot continue without it.
 
 use crate::clock::now_ms;
+use crate::consensus::REFRESH_INTERVAL;
 use crate::lifecycle::{LeaveRequest, Lifecycle, StopReason};
 use crate::resources::blobs::Replication;
 use crate::secret_keys::SecretKeys;
 use crate::workers::WorkerHandover;
-use longshore_state::Command;
+use longshore_state::{Command, Node};
+use longshore_wire::peer::NodeHealth;
 use longshore_wire::{Code, Failure};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long to wait for the demotion. Moving the workers and transferring leadership each get a fraction of it.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -64,13 +66,16 @@ async fn leave(departure: &Departure) -> Result<(), Failure> {
     hand_over_data(departure).await.map_err(|failure| {
         Failure::new(failure.code, format!("cannot leave the cluster: {}; try again later", failure.message))
     })?;
-    check_remaining_quorum(handover)?;
+    // A node that is only slow to answer gets until the last step.
+    let health = group.health_of_all().await;
+    check_remaining_quorum(handover, |node| health.get(&node.id).map_or(node.alive, NodeHealth::can_write))?;
     handover.run(LEAVE_TIMEOUT / 3).await;
     if !group.resign(LEAVE_TIMEOUT * 2 / 3).await {
         let reason = "cannot leave the cluster: no other voter has become the leader of the Raft group; try again \
                    when `longshore cluster status` shows a voter without lag";
         return Err(Failure::new(Code::Unavailable, reason));
     }
+    wait_for_remaining_quorum(handover).await?;
     if let Err(failure) = group.propose_one(Command::RemoveNode { node: *me }).await
         && failure.code != Code::NotFound
     {
@@ -86,24 +91,39 @@ async fn leave(departure: &Departure) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Checks that a majority of the remaining voters is alive. A learner can take this node's place.
-fn check_remaining_quorum(WorkerHandover { me, group, .. }: &WorkerHandover) -> Result<(), Failure> {
+/// Asks the remaining voters until enough of them could take a write, for a few seconds.
+async fn wait_for_remaining_quorum(handover: &WorkerHandover) -> Result<(), Failure> {
+    let deadline = Instant::now() + LEAVE_TIMEOUT / 3;
+    loop {
+        let writable = handover.group.writable_nodes().await;
+        match check_remaining_quorum(handover, |node| writable.contains(&node.id)) {
+            Err(_) if Instant::now() < deadline => sleep(REFRESH_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
+/// Checks that a majority of the remaining voters could take a write. A learner can take this node's place.
+fn check_remaining_quorum(
+    WorkerHandover { me, group, .. }: &WorkerHandover,
+    can_write: impl Fn(&Node) -> bool,
+) -> Result<(), Failure> {
     let (state, status) = (group.state(), group.status());
     let others = || state.nodes().controls().filter(|node| node.id != *me);
-    let successor = others().find(|node| node.alive && status.learners.contains(&node.id));
+    let successor = others().find(|node| can_write(node) && status.learners.contains(&node.id));
     let remaining = others().filter(|node| status.voters.contains(&node.id)).chain(successor);
-    let (alive, down): (Vec<_>, Vec<_>) = remaining.partition(|node| node.alive);
-    match down.first() {
-        Some(node) if status.voters.contains(me) && alive.len() <= down.len() => {
-            let reason = format!(
-                "cannot leave the cluster: the remaining voters would have no quorum, because {name} is down; start \
-                 it first, or remove it (`longshore node remove {name}`)",
-                name = node.name
-            );
-            Err(Failure::new(Code::Conflict, reason))
-        }
-        _ => Ok(()),
-    }
+    let (able, unable): (Vec<_>, Vec<_>) = remaining.partition(|node| can_write(node));
+    let Some(node) = unable.first().filter(|_| status.voters.contains(me) && able.len() <= unable.len()) else {
+        return Ok(());
+    };
+    let name = &node.name;
+    let cause = if node.alive {
+        format!("{name} cannot take writes; try again when `longshore status` no longer lists it")
+    } else {
+        format!("{name} is down; start it first, or remove it (`longshore node remove {name}`)")
+    };
+    let reason = format!("cannot leave the cluster: the remaining voters would have no quorum, because {cause}");
+    Err(Failure::new(Code::Conflict, reason))
 }
 
 /// Makes sure that the remaining voters have every archive and secret key that this node has.

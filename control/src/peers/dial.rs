@@ -30,7 +30,7 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why an endpoint has not led to the wanted control node.
 #[derive(Debug, thiserror::Error)]
-enum AttemptError {
+pub(super) enum AttemptError {
     #[error(transparent)]
     Dial(#[from] DialError),
     #[error("{0}: {1}")]
@@ -189,7 +189,7 @@ pub(super) async fn dial_node(peers: &Peers, node: NodeId, addresses: &[ClusterU
 
 /// Removes the plaintext endpoints if there is an encrypted one, unless this node's own URIs name a plaintext transport.
 /// A node advertises a plaintext listener for a load balancer, and a race of dials would sometimes end there.
-fn prefer_encrypted(endpoints: &mut Vec<Endpoint>, own_uris: &[ClusterUri]) {
+pub(super) fn prefer_encrypted(endpoints: &mut Vec<Endpoint>, own_uris: &[ClusterUri]) {
     let names_plaintext = own_uris.iter().any(|uri| uri.transport.is_some_and(|transport| !transport.is_encrypted()));
     if !names_plaintext && endpoints.iter().any(|endpoint| endpoint.transport.is_encrypted()) {
         endpoints.retain(|endpoint| endpoint.transport.is_encrypted());
@@ -289,7 +289,11 @@ fn connected_node_at(peers: &Peers, endpoint: &Endpoint) -> Option<NodeId> {
 }
 
 /// Runs the handshake on a new connection and starts the session. Returns the responding node, which may be this one.
-async fn authenticate(peers: &Peers, dialed: DialAttempt, expected: Option<NodeId>) -> Result<NodeId, AttemptError> {
+pub(super) async fn authenticate(
+    peers: &Peers,
+    dialed: DialAttempt,
+    expected: Option<NodeId>,
+) -> Result<NodeId, AttemptError> {
     let options = &peers.0.options;
     let endpoint = dialed.endpoint;
     let link = dialed.result?;
@@ -298,6 +302,7 @@ async fn authenticate(peers: &Peers, dialed: DialAttempt, expected: Option<NodeI
         Err(error) if error.code() == Some(RejectCode::SelfDialed) => None,
         Err(error) => {
             peers.0.record_rejection(&error);
+            peers.note_other_cluster(&endpoint, &error);
             return Err(AttemptError::Handshake(endpoint, Box::new(error)));
         }
     };

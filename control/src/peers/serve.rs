@@ -79,6 +79,7 @@ pub(super) fn start(peers: &Peers, link: AuthenticatedLink) {
         }
         let reason = session.closed().await.reason;
         peers.0.table.remove(node, number);
+        peers.heed_close(&reason);
         tracing::info!(peer = %node, %reason, "the session with a control node has closed");
     });
 }

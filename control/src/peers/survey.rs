@@ -1,8 +1,10 @@
-//! Probes every discovered address for an existing cluster before this node bootstraps one.
+//! Probes every discovered address: for an existing cluster before this node bootstraps one, and later for strangers.
 
+use super::dial::{authenticate, prefer_encrypted};
 use super::{Peers, PeersOptions};
+use futures_util::future::join_all;
 use longshore_spawn::JoinSet;
-use longshore_transport::{DialError, Link, dial, query_membership};
+use longshore_transport::{DialError, DialRace, Link, dial, query_membership};
 use longshore_wire::handshake::{Membership, RejectCode};
 use longshore_wire::{ClusterUri, Endpoint, NodeId, Transport};
 use std::collections::HashSet;
@@ -10,10 +12,14 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 use tokio::net::UdpSocket;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// How long to wait for another machine to report a closed UDP port.
 const UDP_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The delay before the first search for strangers, in which the members connect, and the one between later searches.
+const FIRST_SEARCH_DELAY: Duration = Duration::from_secs(3);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The result of probing one address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,6 +105,32 @@ impl OwnAddresses<'_> {
     }
 }
 
+/// Regularly dials the control nodes that workers would find, and that this node has no session with. Two Raft groups
+/// that each have all their members would otherwise never meet.
+pub(super) async fn look_for_strangers(peers: Peers) {
+    sleep(FIRST_SEARCH_DELAY).await;
+    loop {
+        if peers.me().cluster_id.get().is_some() && peers.0.check_dial_allowed().await.is_ok() {
+            let mut endpoints = Vec::from_iter(peers.resolve_endpoints().await.0);
+            prefer_encrypted(&mut endpoints, peers.uris());
+            join_all(endpoints.into_iter().map(|endpoint| dial_if_unknown(&peers, endpoint))).await;
+        }
+        sleep(SEARCH_INTERVAL).await;
+    }
+}
+
+/// Probes first, because a second session with a member would replace the one in use.
+async fn dial_if_unknown(peers: &Peers, endpoint: Endpoint) {
+    if let ProbeResult::Member(node) = probe(peers, endpoint.clone(), false).await
+        && !peers.is_known(node)
+        && peers.session(node).is_none()
+        && let Some(dialed) = DialRace::new([endpoint], &peers.0.options.dial).next().await
+        && let Err(error) = authenticate(peers, dialed, Some(node)).await
+    {
+        tracing::debug!(%node, %error, "failed to authenticate an unknown control node");
+    }
+}
+
 /// Probes one endpoint. `advertised` means that it is one of this node's own addresses.
 async fn probe(peers: &Peers, endpoint: Endpoint, advertised: bool) -> ProbeResult {
     let options = &peers.0.options.dial;
@@ -132,7 +164,10 @@ async fn query(peers: &Peers, endpoint: &Endpoint, link: Link) -> ProbeResult {
         Ok((node, Membership::Bootstrapping)) => ProbeResult::Bootstrapping(node),
         Ok((_, Membership::Empty)) => ProbeResult::Empty,
         Err(error) if error.code() == Some(RejectCode::SelfDialed) => ProbeResult::NoNode,
-        Err(error) => ProbeResult::Unknown(format!("{endpoint}: {error}")),
+        Err(error) => {
+            peers.note_other_cluster(endpoint, &error);
+            ProbeResult::Unknown(format!("{endpoint}: {error}"))
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Runs the checks, each of which covers one part of the cluster.
 
 mod cluster;
+mod group;
 mod incidents;
 mod instances;
 mod planned;

@@ -21,6 +21,8 @@ pub struct Inputs {
     pub state: Arc<State>,
     /// The registered control nodes, and any other members of the Raft group.
     pub controls: BTreeSet<NodeId>,
+    /// The voters of the Raft group.
+    pub voters: BTreeSet<NodeId>,
     /// Lacks the workers whose state this node cannot know.
     pub worker_states: HashMap<NodeId, NodeState>,
     /// Lacks the control nodes that have not responded.

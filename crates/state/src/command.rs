@@ -199,6 +199,10 @@ pub enum Command {
     },
     /// Sets the quotas that apply unless an operator has set them; `None` for the largest defaults.
     SetDefaultQuotas(Option<DefaultQuotas>),
+    /// Holds deletions by age back, because the only voter's clock has jumped ahead by `jump_ms`, to `time_ms`.
+    HoldDeletions { time_ms: u64, jump_ms: u64 },
+    /// Forgets a hold that is over, so that it does not begin again when a corrected clock reaches its time.
+    ReleaseDeletions,
     /// Sets the cluster-wide limit of key-value writes per second.
     SetWriteLimit {
         /// The maximum number of writes per second; `None` for no limit.

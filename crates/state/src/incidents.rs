@@ -38,6 +38,8 @@ pub enum IncidentKind {
     AccessRestored,
     /// An adoption leaves data that gets stale, or an image that a spare could not pull. Named by the instance.
     AdoptionLeftovers,
+    /// The only voter's clock has jumped ahead. Named `clock`.
+    ClockJumped,
 }
 
 impl IncidentKind {

@@ -85,7 +85,7 @@ pub use history::{History, HistoryItem};
 pub use incidents::{INCIDENT_LIFETIME_MS, Incident, IncidentKey, IncidentKind, Incidents, MAX_INCIDENTS_PER_COMMAND};
 pub use kv::{DEFAULT_KV_QUOTA_BYTES, KvGap, KvRecord, Lease, MAX_TTL_MS, MIN_TTL_MS, check_txn};
 pub use longshore_wire::level::CURRENT as LEVEL;
-pub use machine::{Counts, State};
+pub use machine::{Counts, MAX_DOWNTIME_MS, State};
 pub use nodes::cluster::{AppRemoval, Cluster, LostHistory};
 pub use nodes::level::BinaryTooOldError;
 pub use nodes::record::{CloneAlarm, Closing, ConnectionInfo, ControlNode, Node, StoredSecret, WorkerNode};

@@ -3,6 +3,7 @@
 
 mod capacity;
 mod checksum;
+mod clock;
 mod compare;
 mod consumers;
 mod events;
@@ -27,6 +28,7 @@ mod tokens;
 mod topics;
 mod vacancies;
 
+pub use clock::MAX_DOWNTIME_MS;
 pub use restore::Counts;
 
 use crate::auth::Auth;
@@ -217,11 +219,13 @@ impl State {
             Command::Topic(command) => self.apply_topic_command(ctx, command),
             Command::GrantLease { ttl_ms } => {
                 let id = self.flows.next_revision(ctx);
-                self.kv.grant(id, *ttl_ms, None, KeyScope::App)
+                self.kv.grant(id, (*ttl_ms, self.renewal_time(ctx)), None, KeyScope::App)
             }
-            Command::RenewLease { lease } => self.kv.renew(*lease),
+            Command::RenewLease { lease } => self.kv.renew(*lease, self.renewal_time(ctx)),
             Command::RevokeLease { lease, renewals } => self.kv.revoke(*lease, *renewals),
             Command::SetDefaultQuotas(quotas) => self.set_default_quotas(*quotas),
+            Command::HoldDeletions { time_ms, jump_ms } => self.hold_deletions(*time_ms, *jump_ms),
+            Command::ReleaseDeletions => self.release_deletions(),
             Command::SetQuota { bytes } => self.set_quota(*bytes),
             Command::SetWriteLimit { writes } => self.set_write_limit(*writes),
             Command::SetDedupCapacity { outcomes } => {

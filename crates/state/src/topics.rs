@@ -225,6 +225,11 @@ impl Topics {
         self.modify(name, |topic| topic.expire(now_ms))
     }
 
+    /// See [`Topic::is_undated`].
+    pub(crate) fn date_records(&mut self, name: &str, now_ms: u64) -> Result<(), Failure> {
+        self.modify(name, |topic| topic.date_records(now_ms))
+    }
+
     /// Creates the built-in `events` topic, unless it exists.
     pub fn create_events_topic(&mut self, partitions: u32) {
         if self.get(EVENTS).is_none() {

@@ -6,6 +6,10 @@ pub(crate) const NODE_ID_FILE: &str = "node-id";
 pub(crate) const LOCK_FILE: &str = "lock";
 /// File that lists the last known members of the group, one id per line. It stays readable if the log is corrupt.
 pub(crate) const MEMBERS_FILE: &str = "members";
+/// File that lists how far each member has stored the log, as one id and index per line.
+pub(crate) const PROGRESS_FILE: &str = "progress";
+/// File that keeps the node from starting. It holds the node id, and on the next line the reason.
+pub const RETIRED_FILE: &str = "retired";
 /// Directory of the Raft log.
 pub const LOG_DIR: &str = "log";
 /// Directory of the snapshots.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! DATA_DIR/node-id, lock, members      data_dir, quarantine
+//!         /progress, retired           progress, retired
 //!         /log/*.seg                   log
 //!         /snapshots/*.snap            snapshots
 //!         /secret.key, wrapped-keys    secret_keys
@@ -21,9 +22,11 @@ mod file_lock;
 mod layout;
 mod log;
 mod new_group;
+mod progress;
 mod quarantine;
 mod recovery;
 mod restored;
+mod retired;
 pub mod saved_snapshot;
 mod secret_keys;
 mod snapshots;
@@ -32,12 +35,14 @@ pub use data_dir::{DataDir, DataDirError};
 pub use disk_space::{DiskSpace, SpaceLevel};
 pub use entry::{Entry, Members, Payload, Position, Vote};
 pub use file_lock::FileLock;
-pub use layout::{LOG_DIR, SNAPSHOT_DIR};
+pub use layout::{LOG_DIR, RETIRED_FILE, SNAPSHOT_DIR};
 pub use log::{Log, LogError};
 pub use longshore_state::Counts;
 pub use new_group::{NewGroup, NewGroupError};
+pub use progress::{read_progress, write_progress};
 pub use quarantine::{quarantine_after_corruption, quarantine_data, write_members};
 pub use recovery::{NodeDataSummary, RecoverError, inspect, recover};
 pub use restored::{RestoreReview, ValidCredential, ValidToken, finish_restore, is_restored};
+pub use retired::{retire, retirement_reason};
 pub use secret_keys::{SecretKey, WrappedKeys};
 pub use snapshots::{PartialSnapshot, PartialSnapshotId, SnapshotFile, SnapshotFileError, SnapshotMetadata, Snapshots};

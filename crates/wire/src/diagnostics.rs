@@ -11,7 +11,7 @@ pub const MAX_CLOCK_OFFSET_MS: u64 = 60_000;
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Diagnostics {
-    /// The node's clock, in Unix milliseconds.
+    /// The clock of the node's machine, in Unix milliseconds.
     pub time_ms: u64,
     /// The base URL of the node's dashboard.
     pub dashboard: Option<String>,
@@ -52,8 +52,33 @@ pub struct Diagnostics {
     pub upload_room: Option<u64>,
     /// The nodes that have an unencrypted session with this node, except the workers that it owns.
     pub unencrypted: Vec<NodeId>,
+    /// The control nodes that this node has met in the last minutes, and that must not be in its Raft group.
+    pub strangers: Vec<Stranger>,
     /// Whether a list was cut short.
     pub truncated: bool,
+}
+
+/// A control node that claims a place in the cluster which is not its own.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Stranger {
+    /// Why it does not belong.
+    pub kind: StrangerKind,
+    /// Where it was met.
+    pub address: String,
+}
+
+/// Why a control node is a [`Stranger`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StrangerKind {
+    /// It runs on a copy of this member's data, while the member runs too.
+    Clone(NodeId),
+    /// Its data is from before this cluster was restored.
+    Stale,
+    /// It was restored from a snapshot of this cluster.
+    Restored,
+    /// It belongs to another cluster, but responds at an address of this one.
+    OtherCluster,
 }
 
 /// The milliseconds by which one Unix time is ahead of another, if that exceeds [`MAX_CLOCK_OFFSET_MS`].

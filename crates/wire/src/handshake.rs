@@ -11,7 +11,7 @@
 //! Each is sent as a 4-byte big-endian length and a MessagePack body of at most [`MAX_MESSAGE_BYTES`] bytes. Both
 //! proofs cover the bytes of the first two messages, so those cannot be modified in transit.
 
-use crate::{ClusterId, NodeId, Role};
+use crate::{ClusterId, NodeId, RequestId, Role};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -68,6 +68,19 @@ pub struct Hello {
     /// Whether the client's end of the connection is unencrypted. Clients before 0.9.0 do not say.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_plaintext: bool,
+    /// Sent by a control node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub incarnation: Option<Incarnation>,
+}
+
+/// Tells apart control nodes that have the same ids, because their data was copied or restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Incarnation {
+    /// The random id of the node's process.
+    pub boot: RequestId,
+    /// The revision with which the node's Raft group began after a restore, or else 0. A later restore has a higher one.
+    /// `None` while the node has no data.
+    pub restore: Option<u64>,
 }
 
 /// The channel binding: the data that the proofs cover in addition to the messages.
@@ -102,6 +115,9 @@ pub struct Challenge {
     /// Whether the server belongs to a cluster.
     #[serde(default, skip_serializing_if = "Membership::is_member")]
     pub membership: Membership,
+    /// Sent to a client that has sent its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub incarnation: Option<Incarnation>,
 }
 
 /// Whether a control node belongs to a cluster. A node queries all others before it bootstraps a new one.

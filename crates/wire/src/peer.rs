@@ -4,10 +4,8 @@
 
 use crate::{ClusterUri, NodeId, RequestId};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-
-/// A control node that has applied more than this many entries fewer than another one is lagging.
-pub const MAX_LAG_ENTRIES: u64 = 10_000;
 
 /// A leader's request to a voter to confirm that it is still the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,8 +23,9 @@ pub struct ConfirmLeaderReply {
     pub confirmed: bool,
 }
 
-/// The health of a control node's log and disk.
+/// The health of a control node's log, disk and clock.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct NodeHealth {
     /// The last log index.
     pub last: Option<u64>,
@@ -43,14 +42,25 @@ pub struct NodeHealth {
     /// Total bytes of the file system of the data directory.
     pub disk_total: Option<u64>,
     /// Whether free space is too low for the node to be leader.
-    #[serde(default)]
     pub disk_short: bool,
     /// The total size of the snapshot files.
-    #[serde(default)]
     pub snapshot_bytes: u64,
     /// The memory of the machine, or the limit of the node's control group if that is lower.
-    #[serde(default)]
     pub memory_total: Option<u64>,
+    /// Whether the node has not applied what was committed a few seconds ago.
+    pub is_behind: bool,
+    /// The term of the node's vote.
+    pub term: u64,
+    /// The term of the last log entry.
+    pub last_term: u64,
+    /// The voters, according to the node's log.
+    pub voters: BTreeSet<NodeId>,
+    /// For each member, the highest committed index that this node knows it to have stored.
+    pub stored: BTreeMap<NodeId, u64>,
+    /// The clock of the node's machine, in Unix milliseconds.
+    pub clock_ms: Option<u64>,
+    /// The cluster's time, once the node has learned it.
+    pub cluster_time_ms: Option<u64>,
 }
 
 /// Keys and records need this multiple of their size in memory: a snapshot in progress pins what retention has dropped.
@@ -59,6 +69,11 @@ pub const MEMORY_FACTOR: u64 = 2;
 const BASE_MEMORY_BYTES: u64 = 128 << 20;
 
 impl NodeHealth {
+    /// Whether the node could take a write now. A voter counts only while it can.
+    pub const fn can_write(&self) -> bool {
+        !self.is_behind && !self.disk_short
+    }
+
     /// The bytes of keys and records that fit into the node's memory.
     pub fn memory_capacity(&self) -> Option<u64> {
         self.memory_total.map(|total| total.saturating_sub(BASE_MEMORY_BYTES) / MEMORY_FACTOR)

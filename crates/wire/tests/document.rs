@@ -22,7 +22,8 @@ use longshore_wire::deployment::{Deployment, Trial, WaveWait, Window};
 use longshore_wire::file::{FileContent, FileGet, FileHead, FileRead};
 use longshore_wire::frame::{self, Goodbye, Kind};
 use longshore_wire::handshake::{
-    Binding, Challenge, Hello, MAX_MESSAGE_BYTES, Membership, Message, NONCE_BYTES, Proof, Reject, RejectCode, VERSION,
+    Binding, Challenge, Hello, Incarnation, MAX_MESSAGE_BYTES, Membership, Message, NONCE_BYTES, Proof, Reject,
+    RejectCode, VERSION,
 };
 use longshore_wire::health::{HealthCheck, Probe};
 use longshore_wire::info::{DiskFault, NodeInfo};
@@ -117,6 +118,7 @@ fn handshake_fields_are_documented() {
         role: Role::Worker,
         cluster: String::new(),
         cluster_id: None,
+        incarnation: Some(Incarnation { boot: Default::default(), restore: None }),
         credential: String::new(),
         binding: Binding::None,
         nonce: [0; NONCE_BYTES],
@@ -128,6 +130,7 @@ fn handshake_fields_are_documented() {
         node: id(),
         cluster: String::new(),
         cluster_id: None,
+        incarnation: Some(Incarnation { boot: Default::default(), restore: None }),
         nonce: [0; NONCE_BYTES],
         salt: Vec::new(),
         iterations: 1,

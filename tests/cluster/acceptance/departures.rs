@@ -191,7 +191,7 @@ fn a_voter_stays_a_member_if_another_one_is_silent() {
     let [silent, survivor] = [(leaver + 1) % 3, (leaver + 2) % 3];
     group.nodes[silent].suspend();
     let failed = group.cli(leaver).run(&["cluster", "leave"]);
-    assert!(!failed.status.success() && stderr(&failed).contains("still a voter"), "{}", stderr(&failed));
+    assert!(!failed.status.success() && stderr(&failed).contains("cannot take writes"), "{}", stderr(&failed));
     group.cli(survivor).text(&["kv", "put", "key", "value"]);
     group.wait_joined(leaver, survivor, seconds(60));
 }

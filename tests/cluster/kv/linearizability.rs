@@ -67,13 +67,25 @@ fn history_under_faults_is_linearizable_and_watches_deliver_every_change() {
             Fault::Split,
             Fault::Bridge,
             Fault::ReplaceFollower,
+            Fault::RevertFollower,
+            Fault::LeaveFollower,
+            Fault::ShiftLeaderClock,
             Fault::KillAll,
         ];
         let mut faults = round.repeat(3);
-        faults.push(Fault::FullDisk);
+        faults.extend([Fault::FullDisk, Fault::CloneFollower]);
         run(5, &faults, 100, 20_000);
     } else {
-        run(3, &[Fault::KillLeader, Fault::DropFollowerInbound, Fault::SuspendLeader, Fault::IsolateLeader], 50, 1_000);
+        let faults = [
+            Fault::RevertFollower,
+            Fault::DropFollowerInbound,
+            Fault::SuspendLeader,
+            Fault::IsolateLeader,
+            Fault::LeaveFollower,
+            Fault::ShiftLeaderClock,
+            Fault::CloneFollower,
+        ];
+        run(3, &faults, 50, 1_000);
     }
 }
 
@@ -82,6 +94,7 @@ fn history_under_faults_is_linearizable_and_watches_deliver_every_change() {
 fn run(controls: u8, faults: &[Fault], progress: usize, operations: usize) {
     let start = Instant::now();
     let mut cluster = TestCluster::start(controls);
+    let clocks = cluster.restart_with_clocks();
     let runtime = runtime();
     let sockets = cluster.sockets();
     let limits = json!({"outcomes": CACHED_OUTCOMES}).to_string();
@@ -103,6 +116,8 @@ fn run(controls: u8, faults: &[Fault], progress: usize, operations: usize) {
         voters: usize::from(controls),
         progress,
         rng: SeededRng(LOAD_PLAN.seed),
+        clocks,
+        had_clone: false,
     };
     for fault in faults.iter().filter(|fault| has_namespaces || !fault.needs_root()) {
         nemesis.inject(*fault);

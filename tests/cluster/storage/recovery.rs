@@ -130,7 +130,7 @@ fn a_lost_quorum_is_recovered() {
     for control in &mut cluster.controls {
         control.start(&[]);
     }
-    cluster.controls[1].wait_log(&["from before the cluster was recovered", "move its data directory aside"]);
+    cluster.controls[1].wait_log(&["from before the cluster was restored", "aside"]);
     assert_eq!(cluster.cli(0).json(&["cluster", "status"])["members"].as_array().unwrap().len(), 1);
     for control in &mut cluster.controls {
         control.kill();

@@ -45,6 +45,7 @@ pub(crate) fn run(data: &[u8]) {
             secret_number: 1,
             key: SessionKey::new([0; 32]),
             cluster_id: None,
+            incarnation: None,
             release: String::new(),
             carrier: Carrier::Memory,
             remote: None,

@@ -122,6 +122,7 @@ async fn exchange_proofs(
         secret_number: 0,
         key: keys.session_key(&transcript),
         cluster_id: challenge.cluster_id,
+        incarnation: challenge.incarnation,
         release: sanitize(&challenge.release),
         carrier: exchange.link.info.carrier,
         remote: exchange.link.info.remote,
@@ -144,6 +145,7 @@ fn build_hello(identity: &Identity, credential: &str, info: &LinkInfo) -> Hello 
         release: identity.release.clone(),
         ticket: identity.ticket.clone(),
         is_plaintext: info.carrier.is_plaintext(),
+        incarnation: identity.incarnation(),
     }
 }
 

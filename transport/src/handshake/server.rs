@@ -79,6 +79,7 @@ async fn authenticate(
         iterations: newest.iterations,
         release: identity.release.clone(),
         membership: identity.membership(),
+        incarnation: hello.incarnation.and(identity.incarnation()),
     });
     let challenge_body = exchange.send(&challenge).await?;
 
@@ -116,6 +117,7 @@ async fn authenticate(
         secret_number: secret.number,
         key: session_key(&secret.verifier.server_key, &transcript),
         cluster_id: hello.cluster_id,
+        incarnation: hello.incarnation,
         release: sanitize(&hello.release),
         carrier: exchange.link.info.carrier.weakest(hello.is_plaintext),
         remote: exchange.link.info.remote,

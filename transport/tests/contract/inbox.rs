@@ -141,6 +141,7 @@ pub(crate) fn fake_authenticated(link: Link, is_client: bool) -> AuthenticatedLi
         secret_number: 1,
         key: SessionKey::new([0; 32]),
         cluster_id: None,
+        incarnation: None,
         release: "test".into(),
         carrier: link.info.carrier,
         remote: link.info.remote,

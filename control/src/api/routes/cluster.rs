@@ -39,6 +39,7 @@ async fn status(api: Api, _: Input<0>) -> Result<ClusterStatus, Problem> {
             member.alive = member.answers.unwrap_or(member.alive);
         }
     }
+    let writable = status.voters.iter().filter(|voter| health.get(voter).is_some_and(NodeHealth::can_write));
     Ok(ClusterStatus {
         cluster: state.cluster().map_or(&api.cluster_name, |cluster| &cluster.name).clone(),
         cluster_id: state.cluster().map(|cluster| cluster.id.to_string()),
@@ -48,7 +49,7 @@ async fn status(api: Api, _: Input<0>) -> Result<ClusterStatus, Problem> {
         term: status.term,
         committed: status.committed,
         applied: status.applied,
-        quorum: leader.is_some(),
+        quorum: leader.is_some() && writable.count() > status.voters.len() / 2,
         saved_snapshots: api.snapshot_schedule.describe(),
         feature_level: state.level(),
         level_held: state.is_level_pinned(),
@@ -158,7 +159,7 @@ fn describe_members(
         answers: Some(node.id == api.node_id || health.contains_key(&node.id)),
         // For a member that did not respond, fall back to the replication lag that this node tracks if it is the
         // leader.
-        lag: lag(&node.id).or(status.lag.get(&node.id).copied().flatten()),
+        lag: lag(&node.id).or(status.lag(node.id)),
         health: health.get(&node.id).map(member_health),
     });
     let unregistered =
@@ -172,5 +173,14 @@ fn describe_members(
 /// Converts a control node's health report to the API's type.
 fn member_health(health: &NodeHealth) -> MemberHealth {
     let NodeHealth { applied, log_bytes, snapshot, snapshot_age_ms, disk_free, disk_total, disk_short, .. } = *health;
-    MemberHealth { applied, log_bytes, snapshot, snapshot_age_ms, disk_free, disk_total, disk_short }
+    MemberHealth {
+        applied,
+        log_bytes,
+        snapshot,
+        snapshot_age_ms,
+        disk_free,
+        disk_total,
+        disk_short,
+        behind: health.is_behind,
+    }
 }

@@ -8,6 +8,7 @@ use crate::consensus::confirm::AdvertisedCommit;
 use crate::consensus::messages::{
     self, Append, AppendReply, InstallResult, SnapshotHeader, TransferLeader, TransferReply, VoteMessage, VoteReply,
 };
+use crate::consensus::reversion::ReversionGuard;
 use crate::consensus::snapshot_transfer;
 use crate::consensus::snapshot_transfer::RetainedSnapshot;
 use crate::peers::Peers;
@@ -41,18 +42,13 @@ pub(in crate::consensus) struct Network {
     pub(in crate::consensus) snapshots: Snapshots,
     /// The last commit index that was sent to followers.
     pub(in crate::consensus) advertised: AdvertisedCommit,
+    pub(in crate::consensus) reversion: ReversionGuard,
 }
 
 /// Sends Raft RPCs to one node.
 #[derive(Debug)]
 pub(in crate::consensus) struct RaftClient {
-    peers: Peers,
-    log: Log,
-    /// The snapshot that is retained while it is being sent to a follower, so that a retry can resume it.
-    retained_snapshot: RetainedSnapshot,
-    snapshots: Snapshots,
-    /// The last commit index that was sent to followers.
-    advertised: AdvertisedCommit,
+    network: Network,
     target: NodeId,
 }
 
@@ -69,8 +65,7 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = RaftClient;
 
     async fn new_client(&mut self, target: NodeId, _node: &EmptyNode) -> RaftClient {
-        let Self { peers, log, retained_snapshot, snapshots, advertised } = self.clone();
-        RaftClient { peers, log, retained_snapshot, snapshots, advertised, target }
+        RaftClient { network: self.clone(), target }
     }
 }
 
@@ -82,13 +77,13 @@ impl RaftClient {
         message: &M,
         timeout: Duration,
     ) -> Result<A, Failure> {
-        let reply = self.peers.request(self.target, class, messages::pack(message), timeout).await?;
+        let reply = self.network.peers.request(self.target, class, messages::pack(message), timeout).await?;
         messages::unpack(&reply)
     }
 
     /// Checks the local copy of a snapshot that the receiver reported as corrupt.
     async fn is_corrupt(&self, file: &SnapshotFile) -> bool {
-        let (snapshots, file) = (self.snapshots.clone(), file.clone());
+        let (snapshots, file) = (self.network.snapshots.clone(), file.clone());
         longshore_spawn::spawn_blocking(move || snapshots.quarantine_if_corrupt(&file)).await.unwrap_or(false)
     }
 
@@ -103,7 +98,12 @@ impl RaftClient {
             candidate: convert::to_stored_vote(&request.vote),
             last: request.last_log_id.as_ref().map(convert::to_position),
             leader_transfer: request.leadership_transfer_from.is_some(),
+            stored: self.network.reversion.stored_by(self.target),
         };
+        self.network
+            .reversion
+            .check_candidate(message.candidate.term, message.last)
+            .map_err(|error| rpc_error(&error))?;
         let reply: VoteReply =
             self.send(class, &message, option.hard_ttl()).await.map_err(|error| rpc_error(&error))?;
         let last = reply.last.map(convert::to_log_id);
@@ -129,7 +129,7 @@ impl RaftNetworkV2<Types> for RaftClient {
         option: RPCOption,
     ) -> Result<AppendResult<Types>, RpcError> {
         if let Some(committed) = &rpc.leader_commit {
-            self.advertised.record(committed.index);
+            self.network.advertised.record(committed.index);
         }
         let timeout = if rpc.entries.is_empty() { option.hard_ttl() } else { APPEND_TIMEOUT };
         let last = rpc.last_log_id();
@@ -138,6 +138,7 @@ impl RaftNetworkV2<Types> for RaftClient {
             previous: rpc.prev_log_id.as_ref().map(convert::to_position),
             entries: rpc.entries.into_iter().map(convert::to_stored_entry).collect(),
             committed: rpc.leader_commit.as_ref().map(convert::to_position),
+            stored: self.network.reversion.stored_by(self.target),
         };
         let reply = self.send(class::RAFT_APPEND, &append, timeout).await.map_err(|error| rpc_error(&error))?;
         match (reply, rpc.prev_log_id) {
@@ -159,7 +160,7 @@ impl RaftNetworkV2<Types> for RaftClient {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let (log, advertised) = (self.log.clone(), self.advertised.clone());
+        let (log, advertised) = (self.network.log.clone(), self.network.advertised.clone());
         let requests = linger::merge_commits(input, advertised.clone(), COMMIT_LINGER);
         Box::pin(async move {
             let responses = stream_append_sequential(self, requests, option).await?;
@@ -216,11 +217,11 @@ impl RaftNetworkV2<Types> for RaftClient {
         let head = messages::pack(&head);
         let file = &snapshot.snapshot;
         let open = encode(&SnapshotStream { head, size: file.size, stamp: file.modified_nanos() });
-        let send_guard = self.retained_snapshot.start_transfer(file);
+        let send_guard = self.network.retained_snapshot.start_transfer(file);
         if let Some(applied) = file.meta.applied {
-            self.advertised.record(applied.index);
+            self.network.advertised.record(applied.index);
         }
-        let opened = self.peers.open(self.target, class::RAFT_SNAPSHOT, open).await;
+        let opened = self.network.peers.open(self.target, class::RAFT_SNAPSHOT, open).await;
         let mut stream = opened.map_err(|failure| unreachable(&failure))?;
         tracing::info!(peer = %self.target, size = file.size, "sending a snapshot");
         let sent = tokio::select! {

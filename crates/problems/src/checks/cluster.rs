@@ -6,7 +6,7 @@ use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject};
 use longshore_state::{State, list_names};
 use longshore_wire::diagnostics::{Diagnostics, clock_skew_ms};
 use longshore_wire::info::DiskLevel;
-use longshore_wire::peer::{MAX_LAG_ENTRIES, NodeHealth};
+use longshore_wire::peer::NodeHealth;
 use longshore_wire::time::format_time;
 use longshore_wire::{Code, NodeId};
 use std::collections::BTreeSet;
@@ -39,6 +39,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
         let advice = "See `longshore service list` and `longshore node list -o wide`";
         findings.push(Finding::fixed(Kind::Unchecked, message, advice).scope(Scope::Public));
     }
+    super::group::check(inputs, findings);
     check_control_names(&inputs.state, findings);
     check_level(&inputs.state, findings);
     check_keys(inputs, findings);
@@ -110,11 +111,14 @@ fn check_health(inputs: &Inputs, health: &NodeHealth, title: &str, findings: &mu
     } else if level.is_some() {
         findings.push(Finding::fixed(Kind::DiskLow, format!("{title} is low on disk space"), advice).detail(free));
     }
-    let newest = inputs.health.values().filter_map(|other| other.applied).max().unwrap_or(0);
-    let lag = newest.saturating_sub(health.applied.unwrap_or(0));
-    if lag > MAX_LAG_ENTRIES {
+    // Without a quorum, no node can tell whether it is up to date.
+    if health.is_behind && inputs.quorum {
+        let newest = inputs.health.values().filter_map(|other| other.applied).max().unwrap_or(0);
+        let lag = newest.saturating_sub(health.applied.unwrap_or(0));
+        let message = format!("{title} is behind the others, and could not take a write");
         let advice = "If it does not catch up, check its disk and its network; see `longshore cluster status`";
-        findings.push(Finding::fixed(Kind::ControlNodeLagging, format!("{title} is {lag} log entries behind"), advice));
+        let detail = format!("Log entries that it has not applied: {lag}");
+        findings.push(Finding::fixed(Kind::ControlNodeLagging, message, advice).detail(detail));
     }
 }
 
@@ -154,8 +158,9 @@ fn check_report(inputs: &Inputs, report: &Diagnostics, title: &str, findings: &m
         findings.push(finding.critical_if(has_expired).detail(format!("Valid until {}", format_time(expiry_ms))));
     }
     if let Some(offset_ms) = clock_skew_ms(report.time_ms, inputs.now_ms) {
-        let message = format!("{title}: its clock differs from that of {}", inputs.state.nodes().node_name(inputs.me));
-        let finding = Finding::fixed(Kind::ClockSkew, message, "Check the time synchronization (NTP) of both");
+        let message = format!("{title}: its clock differs from the cluster's time");
+        let finding =
+            Finding::fixed(Kind::ClockSkew, message, "Check the time synchronization (NTP) of the control nodes");
         findings.push(finding.detail(format_skew(offset_ms)));
     }
 }
@@ -269,7 +274,7 @@ mod tests {
             (NodeHealth { disk_free: Some(1 << 30), ..healthy() }, "warning disk_low"),
             (NodeHealth { disk_free: Some(1 << 20), ..healthy() }, "critical disk_full"),
             (NodeHealth { disk_short: true, ..healthy() }, "critical disk_full"),
-            (NodeHealth { applied: Some(1), ..healthy() }, "warning control_node_lagging"),
+            (NodeHealth { is_behind: true, ..healthy() }, "warning control_node_lagging"),
         ] {
             assert_eq!(problems(Some(health), Ok(report())), [expected]);
         }

@@ -13,6 +13,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     for (key, incident) in state.incidents().iter() {
         if !incident.is_dismissed
             && !key.kind.has_expired(inputs.age_ms(incident.time_ms))
+            && (key.kind != IncidentKind::ClockJumped || state.nodes().holds_deletions(inputs.now_ms))
             && let Some(finding) = describe(key)
         {
             let finding = finding.detail(incident.detail.clone());
@@ -67,6 +68,11 @@ fn describe(key: &IncidentKey) -> Option<Finding> {
             let advice = "Point the backup jobs of those machines to the new paths, and put such images into a registry or `pack_images`";
             let headline = Headline::counted(name, "adoption", "leaving old data or a local image behind");
             Finding::new(Kind::AdoptionLeftovers, headline, advice).about(Subject::Instance, name)
+        }
+        IncidentKind::ClockJumped => {
+            let message = "The clock has jumped ahead, so nothing is deleted by its age for a day";
+            let advice = "If the clock is wrong, correct it within that time; check the time synchronization (NTP)";
+            Finding::fixed(Kind::ClockJumped, message, advice).about(Subject::Cluster, name)
         }
         IncidentKind::EventsDropped
         | IncidentKind::QueueFailed

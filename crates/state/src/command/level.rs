@@ -59,9 +59,10 @@ impl Command {
             Self::KeyRotation(_) => longshore_wire::level::SAFE_CHANGES,
             Self::Webhook(command) if command.is_stop() => SAFE_CHANGES,
             Self::Webhook(command) if command.is_sealed() => TASK_CONFIG,
-            Self::Topic(TopicCommand::AssignGroup { .. }) | Self::SetDefaultQuotas(_) => {
-                longshore_wire::level::SAFE_DEFAULTS
-            }
+            Self::Topic(TopicCommand::AssignGroup { .. })
+            | Self::SetDefaultQuotas(_)
+            | Self::HoldDeletions { time_ms: _, jump_ms: _ }
+            | Self::ReleaseDeletions => longshore_wire::level::SAFE_DEFAULTS,
             Self::Topic(TopicCommand::Commit(commit)) if commit.has_seek_fields() => SAFE_CHANGES,
             Self::Txn(txn)
                 if txn.operations().any(|op| matches!(op, TxnOp::Commit(commit) if commit.has_seek_fields())) =>

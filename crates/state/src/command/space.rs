@@ -46,6 +46,7 @@ impl Command {
             | Self::Secret(SecretCommand::Remove(_))
             | Self::Webhook(WebhookCommand::Remove(_))
             | Self::RemoveNode { .. }
+            | Self::HoldDeletions { .. }
             // The full disk itself must be announced.
             | Self::Problem(_)
             // An app or a topic can be removed only after its tasks have stopped and their workers have reported that,

@@ -231,6 +231,8 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         | Command::Webhook(WebhookCommand::Progress { .. } | WebhookCommand::Seal { .. })
         | Command::Topic(TopicCommand::Expire { .. })
         | Command::SetDefaultQuotas(_)
+        | Command::HoldDeletions { .. }
+        | Command::ReleaseDeletions
         | Command::Outbox(_)
         | Command::Response(_)
         | Command::Audited { .. }

@@ -61,7 +61,8 @@ impl Flows {
         for (rank, version) in unused.into_iter().enumerate() {
             bytes = bytes.saturating_add(version.size);
             let is_surplus = (rank >= MAX_UNUSED_VERSIONS || bytes > MAX_UNUSED_BYTES) && last_good != Some(rank);
-            if is_surplus || now_ms.saturating_sub(idle_since(version)) > MAX_UNUSED_AGE_MS {
+            let is_old = now_ms.saturating_sub(idle_since(version)) > MAX_UNUSED_AGE_MS;
+            if is_surplus || (is_old && !self.nodes().holds_deletions(now_ms)) {
                 retained.remove(&version.version);
             }
         }

@@ -1,8 +1,7 @@
 //! Leases, whose attached keys are deleted unless the lease is renewed.
 //!
 //! This module has no clock. The leader measures the time since the last renewal and proposes to revoke the lease,
-//! passing the renewal count that it has seen. If another renewal was applied in between, the lease survives. A new
-//! leader restarts the timers, so a lease never expires early.
+//! passing the renewal count that it has seen. If another renewal was applied in between, the lease survives.
 
 use super::store::Store;
 use crate::outcome::{Outcome, Reply};
@@ -32,6 +31,9 @@ pub struct Lease {
     pub ttl_ms: u64,
     /// How many times the lease has been renewed.
     pub renewals: u64,
+    /// When it was granted or last renewed, in Unix milliseconds, for the next leader. From feature level 14.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renewed_ms: Option<u64>,
     /// The worker whose task was granted the lease. From feature level 10.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub worker: Option<NodeId>,
@@ -106,7 +108,13 @@ impl Store {
     }
 
     /// Creates a lease with this id and time to live.
-    pub(crate) fn grant(&mut self, id: u64, ttl_ms: u64, worker: Option<NodeId>, scope: KeyScope) -> Outcome {
+    pub(crate) fn grant(
+        &mut self,
+        id: u64,
+        (ttl_ms, renewed_ms): (u64, Option<u64>),
+        worker: Option<NodeId>,
+        scope: KeyScope,
+    ) -> Outcome {
         if !(MIN_TTL_MS..=MAX_TTL_MS).contains(&ttl_ms) {
             let message = format!("the lease TTL must be between 1 second and 24 hours, not {ttl_ms} ms");
             return Err(Failure::new(Code::Invalid, message));
@@ -123,14 +131,15 @@ impl Store {
             );
             return Err(Failure::new(Code::TooLarge, message));
         }
-        self.leases.insert(Lease { id, ttl_ms, renewals: 0, worker });
+        self.leases.insert(Lease { id, ttl_ms, renewals: 0, renewed_ms, worker });
         Ok(Reply::Lease { lease: id, ttl_ms })
     }
 
     /// Counts a renewal of a lease, which makes the leader restart its expiry timer.
-    pub(crate) fn renew(&mut self, id: u64) -> Outcome {
+    pub(crate) fn renew(&mut self, id: u64, renewed_ms: Option<u64>) -> Outcome {
         let entry = self.leases.by_id.get_mut(&id).ok_or_else(|| lease_not_found(id))?;
         entry.lease.renewals += 1;
+        entry.lease.renewed_ms = renewed_ms;
         Ok(Reply::Lease { lease: id, ttl_ms: entry.lease.ttl_ms })
     }
 

@@ -27,6 +27,9 @@ impl State {
         };
         self.flows.leases().check_no_leases(&node, ctx.now_ms)?;
         self.nodes_mut().leave_ring(&node)?;
+        if node.is_control() {
+            self.nodes_mut().remember_voters();
+        }
         self.auth_mut().record_removal(ctx, id);
         self.auth_mut().retain_identity(id, &node.name, &node.set_labels);
         self.flows.remove_tasks_on(id);

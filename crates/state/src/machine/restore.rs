@@ -53,6 +53,8 @@ impl State {
         if self.level() >= longshore_wire::level::TOPICS {
             self.responses = Responses::evicted_up_to(index);
         }
+        self.nodes_mut().remember_voters();
+        self.check_clock_of_restore(epoch.saturating_mul(1000));
         let controls: Vec<_> = self.nodes().controls().cloned().collect();
         let replaced = std::mem::take(&mut self.nodes_mut().controls);
         if let Some(cluster) = &mut self.nodes_mut().cluster {

@@ -55,7 +55,7 @@ impl State {
             Command::GrantLease { ttl_ms } => {
                 let id = self.flows.next_revision(ctx);
                 let scope = self.key_scope(Some(writer));
-                self.kv.grant(id, *ttl_ms, Some(writer.node), scope)
+                self.kv.grant(id, (*ttl_ms, self.renewal_time(ctx)), Some(writer.node), scope)
             }
             Command::Topic(TopicCommand::Commit(commit)) => {
                 let creator = self.creator(Some(writer));

@@ -47,7 +47,7 @@ impl State {
     }
 
     pub(super) fn create_token(&mut self, ctx: ApplyContext, token: &Token) -> Outcome {
-        if self.level() >= IDENTITY {
+        if self.level() >= IDENTITY && !self.nodes().holds_deletions(ctx.now_ms) {
             // The queue takes a missing token for a revoked one, and an entry outlives its token's expiry.
             let in_use: BTreeSet<&str> = self.queue.entries().map(|entry| entry.request.who.as_str()).collect();
             self.flows.auth.prune_tokens(ctx.now_ms, &in_use);

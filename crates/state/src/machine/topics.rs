@@ -93,7 +93,12 @@ impl State {
             }
             TopicCommand::AssignGroup { topic, group, app } => self.topics.assign_group(topic, group, app),
             TopicCommand::DeleteGroup { topic, group } => self.topics.delete_group(topic, group),
-            TopicCommand::Expire { topic } => self.topics.expire(topic, ctx.now_ms),
+            TopicCommand::Expire { topic } => {
+                if self.level() >= longshore_wire::level::SAFE_DEFAULTS {
+                    self.topics.date_records(topic, ctx.now_ms)?;
+                }
+                self.topics.expire(topic, ctx.now_ms)
+            }
             TopicCommand::SetQuota { bytes } => self.topics.set_quota(*bytes),
         }?;
         Ok(Reply::Done)

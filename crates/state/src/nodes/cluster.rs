@@ -14,6 +14,9 @@ pub struct Cluster {
     /// The desired number of Raft voters.
     #[serde(rename = "voters_wanted")]
     pub desired_voters: u32,
+    /// How many voters the cluster had before it lost a control node, but no more than are desired. From level 14.
+    #[serde(default, skip_serializing_if = "longshore_wire::data::is_default")]
+    pub former_voters: u32,
     /// Bootstrap time in Unix milliseconds.
     #[serde(rename = "founded_ms")]
     pub created_ms: u64,
@@ -42,6 +45,9 @@ pub struct Cluster {
     /// reports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_history: Option<LostHistory>,
+    /// The Unix times in milliseconds at which nothing is deleted by its age, after a jump of the clock. From level 14.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deletion_hold: Option<Range<u64>>,
     /// The most recently removed apps, newest first.
     pub removed_apps: Vec<String>,
     /// The most recent app removals, oldest first, with when their data is deleted.
@@ -110,6 +116,11 @@ pub(crate) struct LastRun {
 }
 
 impl Nodes {
+    /// Whether nothing may be deleted by its age. That ends early if the clock goes back by over half of its jump.
+    pub fn holds_deletions(&self, now_ms: u64) -> bool {
+        self.cluster().and_then(|cluster| cluster.deletion_hold.as_ref()).is_some_and(|hold| hold.contains(&now_ms))
+    }
+
     /// The revision of an app's last removal, or 0.
     pub fn last_removal(&self, app: &str) -> u64 {
         self.removals_of(app).next_back().map_or(0, |removal| removal.revision)

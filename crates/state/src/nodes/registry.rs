@@ -14,6 +14,7 @@ use longshore_wire::level::FIRST;
 use longshore_wire::level::PROBLEMS;
 use longshore_wire::task::NodeState;
 use longshore_wire::{ClusterId, Code, Epoch, Failure, Generation, NodeId, RequestId, Role, ShortId};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The short id of a removed node stays reserved for this many log entries, so that a name that someone has noted down
@@ -43,6 +44,8 @@ impl Nodes {
             id,
             name: name.to_owned(),
             desired_voters: DEFAULT_VOTERS,
+            former_voters: 0,
+            deletion_hold: None,
             created_ms: ctx.now_ms,
             kv_quota: None,
             default_quotas: None,
@@ -66,10 +69,24 @@ impl Nodes {
             let message = format!("the number of voters must be odd and at most {MAX_VOTERS}, not {count}");
             return Err(Failure::new(Code::Invalid, message));
         }
-        if let Some(cluster) = &mut self.cluster {
-            Arc::make_mut(cluster).desired_voters = count;
+        if let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut) {
+            cluster.desired_voters = count;
+            cluster.former_voters = cluster.former_voters.min(count);
         }
         Ok(Reply::Done)
+    }
+
+    /// Notes how many voters there are. Call this before a control node is removed.
+    pub(crate) fn remember_voters(&mut self) {
+        // A node that has rejoined under a new id has two records.
+        let names: BTreeSet<&String> = self.controls().map(|node| &node.name).collect();
+        let count = u32::try_from(names.len()).unwrap_or(u32::MAX);
+        if count > 1
+            && self.level() >= longshore_wire::level::SAFE_DEFAULTS
+            && let Some(cluster) = self.cluster.as_mut().map(Arc::make_mut)
+        {
+            cluster.former_voters = cluster.former_voters.max(count).min(cluster.desired_voters);
+        }
     }
 
     /// Registers a control node or updates its record, and marks it as alive.

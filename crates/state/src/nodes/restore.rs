@@ -20,7 +20,18 @@ impl Nodes {
 
     /// Whether a revision was issued after the last restore, or there has been none.
     pub(crate) fn is_after_restore(&self, revision: u64) -> bool {
-        self.lost_history().is_none_or(|lost| revision >= lost.revisions.end)
+        revision >= self.restore_revision()
+    }
+
+    /// The revision at which the last restore has continued; 0 if there has been none.
+    pub fn restore_revision(&self) -> u64 {
+        self.lost_history().map_or(0, |lost| lost.revisions.end)
+    }
+
+    /// The Unix time of the last restore in milliseconds, or a later one. It is 0 if there has been none.
+    pub fn restore_time_ms(&self) -> u64 {
+        // A restore moves the revisions to its time in microseconds.
+        self.restore_revision() / 1000
     }
 
     /// Starts tracking the runs that happened between a snapshot and its restore. Must run after the revision counter

@@ -44,6 +44,8 @@ pub(crate) struct StoredTopic {
     round_robin: u32,
     /// The timestamp of the last append, in Unix milliseconds.
     last_ms: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    existed_by: (u64, u64),
     partitions: Vec<StoredPartition>,
     groups: Vec<StoredGroup>,
     /// The number of the last seek in any group.
@@ -113,7 +115,7 @@ impl Topics {
 
 impl From<&Topic> for StoredTopic {
     fn from(topic: &Topic) -> Self {
-        let Topic { id, keep, appended, round_robin, last_ms, seeks, .. } = *topic;
+        let Topic { id, keep, appended, round_robin, last_ms, existed_by, seeks, .. } = *topic;
         let partitions = topic
             .partitions
             .values()
@@ -128,17 +130,19 @@ impl From<&Topic> for StoredTopic {
         let name = topic.name().to_owned();
         let partitions = partitions.collect();
         let groups = groups.collect();
-        Self { id, name, keep, appended, round_robin, last_ms, partitions, groups, seeks }
+        Self { id, name, keep, appended, round_robin, last_ms, existed_by, partitions, groups, seeks }
     }
 }
 
 impl From<StoredTopic> for Topic {
     fn from(stored: StoredTopic) -> Self {
-        let StoredTopic { id, name, keep, appended, round_robin, last_ms, partitions, groups, seeks } = stored;
+        let StoredTopic { id, name, keep, appended, round_robin, last_ms, existed_by, partitions, groups, seeks } =
+            stored;
         let mut topic = Self::new(id, &name, u32::try_from(partitions.len()).unwrap_or(1), keep);
         topic.appended = appended;
         topic.round_robin = round_robin;
         topic.last_ms = last_ms;
+        topic.existed_by = existed_by;
         topic.seeks = seeks;
         for (number, StoredPartition { end, gaps }) in (0..).zip(partitions) {
             topic.modify_partition(number, |partition| {

@@ -31,6 +31,9 @@ pub struct Topic {
     pub(super) round_robin: u32,
     /// The timestamp of the last append, in Unix milliseconds.
     pub(super) last_ms: u64,
+    /// A `seq`, and a time by which the records before it existed. It stands in for their timestamps while those are in
+    /// the future. From feature level 14.
+    pub(super) existed_by: (u64, u64),
     pub(super) partitions: OrdMap<u32, Arc<Partition>>,
     /// Committed offsets by group and partition.
     pub(super) groups: OrdMap<Arc<str>, OrdMap<u32, u64>>,
@@ -69,6 +72,11 @@ impl Topic {
         u32::try_from(self.partitions.len()).unwrap_or(u32::MAX)
     }
 
+    /// The timestamp of the last append, in Unix milliseconds.
+    pub(crate) const fn last_append_ms(&self) -> u64 {
+        self.last_ms
+    }
+
     /// The number of stored records.
     pub const fn records(&self) -> u64 {
         self.records
@@ -97,8 +105,30 @@ impl Topic {
     /// Whether retention by age would remove a record at `now_ms`.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         let Retention::AgeMs(age) = self.keep else { return false };
-        let oldest = self.oldest.get_min().and_then(|(_, number)| self.partitions.get(number)?.oldest());
-        oldest.is_some_and(|record| record.time_ms.saturating_add(age) <= now_ms)
+        let (seq, existed_ms) = self.existed_by;
+        self.oldest_partition().and_then(Partition::oldest).is_some_and(|record| {
+            let time_ms = if record.seq < seq && is_future(&record, now_ms) { existed_ms } else { record.time_ms };
+            time_ms.saturating_add(age) <= now_ms
+        })
+    }
+
+    /// Whether the oldest record would block retention by age, because a wrong clock has stamped it in the future.
+    pub fn is_undated(&self, now_ms: u64) -> bool {
+        let oldest = self.oldest_partition().and_then(Partition::oldest);
+        matches!(self.keep, Retention::AgeMs(_))
+            && oldest.is_some_and(|record| record.seq >= self.existed_by.0 && is_future(&record, now_ms))
+    }
+
+    /// Dates such records by the next one with a possible timestamp, or else by the present.
+    pub(super) fn date_records(&mut self, now_ms: u64) {
+        if let Some(partition) = self.oldest_partition().filter(|_| self.is_undated(now_ms)) {
+            let next = partition.scan(0).find(|record| !is_future(record, now_ms));
+            self.existed_by = next.map_or((self.appended, now_ms), |record| (record.seq, record.time_ms));
+        }
+    }
+
+    fn oldest_partition(&self) -> Option<&Partition> {
+        self.oldest.get_min().and_then(|(_, number)| self.partitions.get(number)).map(Arc::as_ref)
     }
 
     /// Whether changing the retention to `keep` would drop a stored record at once, or by its age until `until_ms`.
@@ -126,6 +156,7 @@ impl Topic {
             appended: 0,
             round_robin: 0,
             last_ms: 0,
+            existed_by: (0, 0),
             partitions: (0..partitions.max(1)).map(|number| (number, Arc::clone(&empty))).collect(),
             groups: OrdMap::new(),
             creators: OrdMap::new(),
@@ -288,6 +319,10 @@ impl Topic {
             }
         }
     }
+}
+
+const fn is_future(record: &RecordRef<'_>, now_ms: u64) -> bool {
+    record.time_ms > now_ms.saturating_add(CLOCK_SKEW_MS)
 }
 
 impl fmt::Debug for Topic {

@@ -145,6 +145,21 @@ fn records_expire_by_the_proposers_clock() {
 }
 
 #[test]
+fn records_from_the_future_expire_with_the_next_one_or_else_from_when_they_are_noticed() {
+    const FUTURE_MS: u64 = 1 << 40;
+    let mut fixture = Fixture::new(1, Retention::AgeMs(1000));
+    for (now_ms, count) in [(FUTURE_MS, 3), (500, 2), (FUTURE_MS, 1)] {
+        fixture.now_ms = now_ms;
+        fixture.append(count).unwrap();
+    }
+    for (now_ms, remaining) in [(1499, 6), (1500, 1), (2000, 1), (2999, 1), (3000, 0)] {
+        fixture.now_ms = now_ms;
+        fixture.change(TopicCommand::Expire { topic: "t".into() }).unwrap();
+        assert_eq!(fixture.records(), remaining, "at {now_ms}");
+    }
+}
+
+#[test]
 fn transaction_writes_keys_records_and_offsets_atomically() {
     let mut fixture = Fixture::new(1, Retention::Consumed);
     fixture.append(5).unwrap();

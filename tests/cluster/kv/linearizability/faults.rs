@@ -5,11 +5,14 @@ use super::history::{Operation, Outcome};
 use super::load::{Client, Recorder};
 use super::test_cluster::TestCluster;
 use super::{ApiClient, CACHED_OUTCOMES, NO_HEADERS, runtime};
+use crate::harness::clock::{Clock, YEAR_SECONDS};
+use crate::harness::control_group::{copy_disk, wait_group_problems};
 use crate::harness::netns::Net;
 use crate::harness::process::{WAIT_TIMEOUT, wait_for};
 use crate::harness::rng::SeededRng;
 use crate::harness::small_disk::SmallDisk;
 use rustix::process::Signal;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -40,6 +43,14 @@ pub(crate) enum Fault {
     SetVoters(usize),
     /// Wipes a follower's data directory, restarts it under a new id, and removes the old id.
     ReplaceFollower,
+    /// Restarts a follower from an earlier copy of its data directory.
+    RevertFollower,
+    /// Starts a second process on a copy of a follower's data directory.
+    CloneFollower,
+    /// Makes a follower leave the cluster, and then starts it again.
+    LeaveFollower,
+    /// Sets the leader's clock a year ahead.
+    ShiftLeaderClock,
     /// Kills all nodes with SIGKILL, then restarts them.
     KillAll,
     /// Fills the leader's disk, first almost and then completely, and frees the space again.
@@ -49,9 +60,15 @@ pub(crate) enum Fault {
 impl Fault {
     /// Returns whether the fault needs a network namespace or a file system per node.
     pub(crate) const fn needs_root(self) -> bool {
-        !matches!(
+        matches!(
             self,
-            Self::KillLeader | Self::SuspendLeader | Self::SetVoters(_) | Self::ReplaceFollower | Self::KillAll
+            Self::IsolateLeader
+                | Self::DropLeaderOutbound
+                | Self::DropLeaderInbound
+                | Self::Split
+                | Self::Bridge
+                | Self::DropFollowerInbound
+                | Self::FullDisk
         )
     }
 }
@@ -65,6 +82,10 @@ pub(crate) struct Nemesis<'a> {
     /// The number of operations that the clients must complete during each fault, and again after it.
     pub(crate) progress: usize,
     pub(crate) rng: SeededRng,
+    /// The clock of each node.
+    pub(crate) clocks: Vec<Clock>,
+    /// Whether a clone has run, which stays a problem for some minutes.
+    pub(crate) had_clone: bool,
 }
 
 impl Nemesis<'_> {
@@ -90,6 +111,15 @@ impl Nemesis<'_> {
                 self.recorder.wait_progress(self.progress);
             }
             Fault::ReplaceFollower => self.replace(leader),
+            Fault::RevertFollower => self.revert(leader),
+            Fault::CloneFollower => self.clone_follower(leader),
+            Fault::LeaveFollower => self.leave(leader),
+            Fault::ShiftLeaderClock => {
+                self.clocks[leader].shift(YEAR_SECONDS);
+                self.wait_problems(leader, &["clock_skew"]);
+                self.recorder.wait_progress(self.progress);
+                self.clocks[leader].shift(0);
+            }
             Fault::KillAll => {
                 for control in self.cluster.controls() {
                     control.kill();
@@ -109,7 +139,56 @@ impl Nemesis<'_> {
             }
         }
         self.cluster.wait_converged(self.voters);
+        self.wait_problems(leader, &[]);
         self.recorder.wait_progress(self.progress);
+    }
+
+    /// Waits until `status` on `node` lists these problems of the Raft group, and no other.
+    fn wait_problems(&self, node: usize, kinds: &[&str]) {
+        let kinds = [kinds, &["control_node_conflict"][..usize::from(self.had_clone)]].concat();
+        wait_group_problems(&self.cluster.cli(node), &kinds);
+    }
+
+    /// Kills a follower, and returns it with a copy of its data directory. It runs again afterwards.
+    fn copy_follower(&mut self, leader: usize) -> (usize, PathBuf) {
+        let node = self.random_follower(leader);
+        let copy = self.cluster.data_dir(node).with_extension("copy");
+        self.cluster.controls()[node].kill();
+        self.wait_problems(leader, &["control_node_down"]);
+        copy_disk(&self.cluster.data_dir(node), &copy);
+        self.cluster.controls()[node].start(&[]);
+        self.wait_problems(node, &[]);
+        self.recorder.wait_progress(self.progress);
+        (node, copy)
+    }
+
+    /// Reverts a follower's disk. Once no problem is left, the cluster must survive the loss of its leader.
+    fn revert(&mut self, leader: usize) {
+        let (node, copy) = self.copy_follower(leader);
+        self.cluster.controls()[node].kill();
+        copy_disk(&copy, &self.cluster.data_dir(node));
+        self.cluster.controls()[node].start(&[]);
+        self.wait_problems(node, &[]);
+        self.kill(self.cluster.wait_leader(&[node], None));
+    }
+
+    /// Runs a clone of a follower on its machine. The clone must stop by itself.
+    fn clone_follower(&mut self, leader: usize) {
+        let (node, copy) = self.copy_follower(leader);
+        let mut clone = self.cluster.controls()[node].clone_on(&copy);
+        clone.start(&[]);
+        assert!(!clone.wait_exit().success() && clone.log().contains("has a copy"), "{}", clone.log());
+        self.had_clone = true;
+    }
+
+    /// Lets a follower leave and join again.
+    fn leave(&mut self, leader: usize) {
+        let node = self.random_follower(leader);
+        wait_for("the node to leave", || self.cluster.cli(node).try_json(&["cluster", "leave"]));
+        self.cluster.controls()[node].wait_exit();
+        self.wait_problems(leader, if self.voters == self.cluster.len() { &["voters_missing"] } else { &[] });
+        self.recorder.wait_progress(self.progress);
+        self.cluster.controls()[node].start(&[]);
     }
 
     /// Waits until another node leads and the clients have made progress.
@@ -122,6 +201,7 @@ impl Nemesis<'_> {
     fn kill(&mut self, leader: usize) {
         self.cluster.controls()[leader].kill();
         self.wait_failover(leader);
+        self.wait_problems(self.cluster.others(leader)[0], &["control_node_down"]);
         self.cluster.controls()[leader].start(&[]);
     }
 

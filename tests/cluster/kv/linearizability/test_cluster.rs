@@ -1,5 +1,6 @@
 //! The cluster under test: control nodes, each in its own network namespace if the machine allows that.
 
+use crate::harness::clock::Clock;
 use crate::harness::control_group::ControlGroup;
 use crate::harness::netns::Net;
 use crate::harness::netns_cluster::{ClusterPlan, NetnsCluster};
@@ -33,6 +34,20 @@ impl TestCluster {
         let cluster = Self::Loopback(ControlGroup::start(usize::from(controls), &common_config(controls)));
         cluster.wait_converged(usize::from(controls));
         cluster
+    }
+
+    /// Restarts all nodes with clocks that can be shifted, and returns those.
+    pub(crate) fn restart_with_clocks(&mut self) -> Vec<Clock> {
+        let dir = self.data_dir(0).parent().unwrap().to_owned();
+        let restart = |node: &mut Process| {
+            node.kill();
+            let clock = Clock::install(&dir, node);
+            node.start(&[]);
+            clock
+        };
+        let clocks = self.controls().iter_mut().map(restart).collect();
+        self.wait_converged(self.len());
+        clocks
     }
 
     pub(crate) fn controls(&mut self) -> &mut [Process] {

@@ -113,6 +113,7 @@ impl Cluster {
             quorum: true,
             state: Arc::new(self.state.clone()),
             controls: [me].into(),
+            voters: [me].into(),
             worker_states: nodes.workers().map(|node| (node.id, nodes.node_state(node))).collect(),
             health: [(me, NodeHealth::default())].into(),
             diagnostics: [(me, Ok(Diagnostics { time_ms: now_ms, ..Diagnostics::default() }))].into(),
