@@ -19,6 +19,7 @@ tests:
       - { series: 'longshore_problems{job="longshore",instance="c1",kind="task_crashing",severity="critical",name="till"}', values: 1x9 2x60 }
       - { series: 'longshore_problem_open{job="longshore",instance="c1",kind="task_crashing",severity="critical",name="till",worker="ulm-1",site="ulm"}', values: 1x70 }
       - { series: 'longshore_problem_open{job="longshore",instance="c1",kind="task_crashing",severity="critical",name="till",worker="kiel-1",service="web"}', values: _x10 1x60 }
+      - { series: 'longshore_topics_quota_bytes{job="longshore",instance="c1"}', values: 1x70 }
     alert_rule_test:
       - alertname: LongshoreProblem
         eval_time: 10m
@@ -30,7 +31,8 @@ tests:
   - interval: 1m
     input_series:
       - { series: 'longshore_problem_open{job="longshore",instance="c1",kind="task_lost",severity="critical",name="till",worker="ulm-1"}', values: 1x9 stale }
-      - { series: 'up{job="longshore",instance="c1"}', values: 1x9 0x20 1x40 }
+      - { series: 'up{job="longshore",instance="c1"}', values: 1x70 }
+      - { series: 'longshore_topics_quota_bytes{job="longshore",instance="c1"}', values: 1x9 stale _x20 1x40 }
     alert_rule_test:
       - alertname: LongshoreProblem
         eval_time: 30m
@@ -38,6 +40,30 @@ tests:
           - exp_labels: { severity: critical, job: longshore, kind: task_lost, name: till, worker: ulm-1 }
             exp_annotations: { summary: "Critical problem task_lost of till on ulm-1; see `longshore status`." }
       - { alertname: LongshoreProblem, eval_time: 32m }
+  - interval: 1m
+    input_series:
+      - { series: 'longshore_problems{job="longshore",instance="c1",kind="voters_missing",severity="warning"}', values: _x10 1x60 }
+      - { series: 'longshore_problems{job="longshore",instance="c1",kind="control_node_lagging",severity="warning",name="c2"}', values: _x10 1x60 }
+      - { series: 'longshore_problems{job="longshore",instance="c1",kind="clock_jumped",severity="warning",name="clock"}', values: _x10 1x60 }
+    alert_rule_test:
+      - { alertname: LongshoreVotersMissing, eval_time: 14m }
+      - alertname: LongshoreVotersMissing
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore }
+            exp_annotations: { summary: "The cluster has fewer voters than it had; see `longshore cluster status`." }
+      - { alertname: LongshoreControlNodeLagging, eval_time: 14m }
+      - alertname: LongshoreControlNodeLagging
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore, name: c2 }
+            exp_annotations: { summary: "Control node c2 is behind the others, and could not take a write." }
+      - { alertname: LongshoreClockJumped, eval_time: 9m }
+      - alertname: LongshoreClockJumped
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: longshore }
+            exp_annotations: { summary: "The control node's clock has jumped ahead. If it is wrong, correct it within a day." }
   - interval: 1m
     input_series:
       - { series: 'up{job="longshore",instance="c1"}', values: 1x9 0x60 }

@@ -5,11 +5,11 @@ groups:
     rules:
       - alert: LongshoreProblem
         # Control nodes before 0.9.0 have only the second metric, which does not tell workers apart.
-        # While no control node can be scraped, the alerts that are firing stay, because nothing says that they are over.
+        # While no control node reports the cluster, as without a quorum, the alerts that are firing stay.
         expr: >-
           max without (instance) (longshore_problem_open{severity="critical"})
           or on (job, kind, name) max without (instance) (longshore_problems{severity="critical"}) > 0
-          or max without (alertname, alertstate) (ALERTS{alertname="LongshoreProblem"}) and on (job) max by (job) (up) == 0
+          or max without (alertname, alertstate) (ALERTS{alertname="LongshoreProblem"}) unless on (job) longshore_topics_quota_bytes and on (job) up
         annotations:
           summary: "Critical problem {{ $labels.kind }}{{ with $labels.name }} of {{ . }}{{ end }}{{ with $labels.service }} (service {{ . }}){{ end }}{{ with $labels.worker }} on {{ . }}{{ end }}{{ with $labels.site }} in {{ . }}{{ end }}; see `longshore status`."
       - alert: LongshoreControlNodeDown
@@ -24,6 +24,23 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Control node {{ $labels.instance }} has no leader and cannot write."
+      - alert: LongshoreVotersMissing
+        expr: max without (instance, kind, name, severity) (longshore_problems{kind="voters_missing"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster has fewer voters than it had; see `longshore cluster status`."
+      - alert: LongshoreControlNodeLagging
+        expr: max without (instance, kind, severity) (longshore_problems{kind="control_node_lagging"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Control node {{ $labels.name }} is behind the others, and could not take a write."
+      - alert: LongshoreClockJumped
+        expr: max without (instance, kind, name, severity) (longshore_problems{kind="clock_jumped"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The control node's clock has jumped ahead. If it is wrong, correct it within a day."
       - alert: LongshoreControlDiskFull
         expr: longshore_disk_short == 1
         for: 1m
