@@ -26,7 +26,7 @@ macro_rules! situations {
 }
 
 situations! {
-    DrainOfLastTaskWithOldValue: 27,
+    DrainOfLastTaskWithOldValue: 35,
     DrainOfTaskThatRolloutLeftBehind: 297,
     DrainDuringRevocation: 39,
     DrainBeforeValuesAreJudged: 115,
