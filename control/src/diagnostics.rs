@@ -96,7 +96,7 @@ impl DiagnosticsCollector {
             quorum_gap_ms: self.quorum.gap_ms(),
             upload_room: self.group.upload_room(),
             unencrypted: (self.unencrypted_peers)(),
-            strangers: self.peers.strangers(),
+            conflicts: self.peers.conflicts(),
             ..Diagnostics::default()
         };
         let state = self.group.state();

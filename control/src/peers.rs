@@ -10,19 +10,19 @@
 //! The newest session with a node is the one in use. If both sides dial at once, only the node with the smaller id
 //! closes the older session, so that one always remains. This module never opens a connection for a single request.
 
+mod conflicts;
 mod dial;
 mod presence;
 mod secret_reload;
 mod serve;
-mod strangers;
 mod survey;
 mod table;
 
 pub(crate) use presence::Presence;
 pub(crate) use survey::{OwnAddresses, ProbeResult};
 
+use self::conflicts::Conflicts;
 use self::secret_reload::Revocation;
-use self::strangers::Strangers;
 use self::table::SessionTable;
 use crate::lifecycle::restart_on_panic;
 use crate::metrics::write_gauges;
@@ -92,7 +92,7 @@ struct Shared {
     dials_in_progress: Mutex<HashSet<Endpoint>>,
     /// Set while this node's credential is revoked.
     revoked: Mutex<Option<Revocation>>,
-    strangers: Strangers,
+    conflicts: Conflicts,
     /// Tracks the background tasks, so that shutdown can wait for them.
     tracker: TaskTracker,
     /// Cancelled on shutdown to stop the background loops.
@@ -120,13 +120,13 @@ impl Peers {
             endpoint_nodes: Mutex::default(),
             dials_in_progress: Mutex::default(),
             revoked: Mutex::default(),
-            strangers: Strangers::default(),
+            conflicts: Conflicts::default(),
             tracker: TaskTracker::new(),
             stop: CancellationToken::new(),
         }));
         peers.spawn_loop("dialing", dial::dial_known_nodes);
         peers.spawn_loop("discovery", dial::discover_when_isolated);
-        peers.spawn_loop("survey", survey::look_for_strangers);
+        peers.spawn_loop("survey", survey::look_for_conflicts);
         peers.spawn_loop("secret", secret_reload::run);
         peers
     }

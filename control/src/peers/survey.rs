@@ -1,4 +1,4 @@
-//! Probes every discovered address: for an existing cluster before this node bootstraps one, and later for strangers.
+//! Probes every discovered address: for an existing cluster before this node bootstraps one, and later for conflicting nodes.
 
 use super::dial::{authenticate, prefer_encrypted};
 use super::{Peers, PeersOptions};
@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 /// How long to wait for another machine to report a closed UDP port.
 const UDP_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The delay before the first search for strangers, in which the members connect, and the one between later searches.
+/// The delay before the first search for conflicting nodes, in which the members connect, and the one between later searches.
 const FIRST_SEARCH_DELAY: Duration = Duration::from_secs(3);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -107,7 +107,7 @@ impl OwnAddresses<'_> {
 
 /// Regularly dials the control nodes that workers would find, and that this node has no session with. Two Raft groups
 /// that each have all their members would otherwise never meet.
-pub(super) async fn look_for_strangers(peers: Peers) {
+pub(super) async fn look_for_conflicts(peers: Peers) {
     sleep(FIRST_SEARCH_DELAY).await;
     loop {
         if peers.me().cluster_id.get().is_some() && peers.0.check_dial_allowed().await.is_ok() {

@@ -53,24 +53,24 @@ pub struct Diagnostics {
     /// The nodes that have an unencrypted session with this node, except the workers that it owns.
     pub unencrypted: Vec<NodeId>,
     /// The control nodes that this node has met in the last minutes, and that must not be in its Raft group.
-    pub strangers: Vec<Stranger>,
+    pub conflicts: Vec<Conflict>,
     /// Whether a list was cut short.
     pub truncated: bool,
 }
 
 /// A control node that claims a place in the cluster which is not its own.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Stranger {
+pub struct Conflict {
     /// Why it does not belong.
-    pub kind: StrangerKind,
+    pub kind: ConflictKind,
     /// Where it was met.
     pub address: String,
 }
 
-/// Why a control node is a [`Stranger`].
+/// The cause of a [`Conflict`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum StrangerKind {
+pub enum ConflictKind {
     /// It runs on a copy of this member's data, while the member runs too.
     Clone(NodeId),
     /// Its data is from before this cluster was restored.

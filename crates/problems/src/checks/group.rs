@@ -3,13 +3,13 @@
 use crate::finding::{Finding, format_count};
 use crate::scan::Inputs;
 use longshore_api::status::{ProblemKind as Kind, ProblemSubject as Subject};
-use longshore_wire::diagnostics::{Stranger, StrangerKind};
+use longshore_wire::diagnostics::{Conflict, ConflictKind};
 use std::collections::BTreeSet;
 
 pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     findings.extend(missing_voters(inputs));
-    let strangers: BTreeSet<_> = inputs.reports().flat_map(|(_, report)| &report.strangers).collect();
-    findings.extend(strangers.into_iter().map(|stranger| describe(inputs, stranger)));
+    let conflicts: BTreeSet<_> = inputs.reports().flat_map(|(_, report)| &report.conflicts).collect();
+    findings.extend(conflicts.into_iter().map(|conflict| describe(inputs, conflict)));
 }
 
 fn missing_voters(inputs: &Inputs) -> Option<Finding> {
@@ -24,19 +24,19 @@ fn missing_voters(inputs: &Inputs) -> Option<Finding> {
     Some(Finding::fixed(Kind::VotersMissing, message, advice).detail(detail))
 }
 
-fn describe(inputs: &Inputs, Stranger { kind, address }: &Stranger) -> Finding {
+fn describe(inputs: &Inputs, Conflict { kind, address }: &Conflict) -> Finding {
     let rejoin = "Move the data directory of that machine aside, and start it again, so that it joins as a new node";
     let (message, advice) = match kind {
-        StrangerKind::Clone(node) => {
+        ConflictKind::Clone(node) => {
             let name = inputs.state.nodes().node_name(*node);
             (format!("The control node at {address} is a clone of {name}, and shares its id"), rejoin)
         }
-        StrangerKind::Stale => (format!("The control node at {address} has data from before the restore"), rejoin),
-        StrangerKind::Restored => (
+        ConflictKind::Stale => (format!("The control node at {address} has data from before the restore"), rejoin),
+        ConflictKind::Restored => (
             format!("The control node at {address} was restored from a snapshot of this cluster"),
             "If that is a rehearsal, give it other addresses in cluster.discovery. If not, stop the old control nodes",
         ),
-        StrangerKind::OtherCluster => (
+        ConflictKind::OtherCluster => (
             format!("The control node at {address} belongs to another cluster"),
             "Remove that address from cluster.discovery and DNS, or let that node join with an empty data directory",
         ),

@@ -13,7 +13,7 @@
 use super::{Peers, lock, serve};
 use bytes::Bytes;
 use longshore_transport::{AuthenticatedLink, HandshakeError, Peer};
-use longshore_wire::diagnostics::{Stranger, StrangerKind};
+use longshore_wire::diagnostics::{Conflict, ConflictKind};
 use longshore_wire::handshake::RejectCode;
 use longshore_wire::{Code, Endpoint, Failure, class};
 use std::collections::BTreeMap;
@@ -23,33 +23,33 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long a meeting is reported. A stranger that is still running is met again within that time.
+/// How long a meeting is reported. A conflicting node that is still running is met again within that time.
 const RETENTION: Duration = Duration::from_secs(5 * 60);
-const MAX_STRANGERS: usize = 16;
+const MAX_CONFLICTS: usize = 16;
 /// How long a member's previous process has to show that it is still running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Nothing else closes a session between control nodes with this code.
 const CLONE_CODE: Code = Code::Forbidden;
 
 #[derive(Debug, Default)]
-pub(super) struct Strangers {
+pub(super) struct Conflicts {
     /// When each was last met.
-    met: Mutex<BTreeMap<Stranger, Instant>>,
-    /// Why this node is the stranger, once it knows that.
+    met: Mutex<BTreeMap<Conflict, Instant>>,
+    /// Why this node must stop, once it knows that.
     retirement: watch::Sender<Option<String>>,
 }
 
 impl Peers {
-    /// The strangers that this node has met recently.
-    pub(crate) fn strangers(&self) -> Vec<Stranger> {
-        let mut met = lock(&self.0.strangers.met);
+    /// The conflicting nodes that this node has met recently.
+    pub(crate) fn conflicts(&self) -> Vec<Conflict> {
+        let mut met = lock(&self.0.conflicts.met);
         met.retain(|_, time| time.elapsed() < RETENTION);
         met.keys().cloned().collect()
     }
 
     /// Resolves with the reason once this node knows that it must not serve any more.
     pub(crate) async fn retired(&self) -> String {
-        let mut retirement = self.0.strangers.retirement.subscribe();
+        let mut retirement = self.0.conflicts.retirement.subscribe();
         let reason = retirement.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
         match reason {
             Some(reason) => reason,
@@ -63,13 +63,13 @@ impl Peers {
         let Some((&ours, theirs)) = restores.filter(|(ours, theirs)| *ours != theirs) else { return Ok(()) };
         let address = address_of(&link.peer);
         if ours > theirs {
-            self.note(StrangerKind::Stale, address);
+            self.note(ConflictKind::Stale, address);
         } else if link.is_client {
             self.retire(format!(
                 "this control node's data is from before the cluster was restored on the control node at {address}"
             ));
         } else {
-            self.note(StrangerKind::Restored, address);
+            self.note(ConflictKind::Restored, address);
         }
         Err(Failure::new(
             Code::Unauthenticated,
@@ -91,7 +91,7 @@ impl Peers {
                 previous.close(Failure::new(Code::Conflict, "a newer process of the same control node has connected"));
                 return serve::start(&peers, link);
             }
-            peers.note(StrangerKind::Clone(link.peer.node), address_of(&link.peer));
+            peers.note(ConflictKind::Clone(link.peer.node), address_of(&link.peer));
             let original = address_of(previous.peer());
             let reason =
                 format!("this data directory has a copy: the control node at {original} runs with the same node id");
@@ -109,29 +109,29 @@ impl Peers {
     /// Notes a handshake that has failed because another cluster responds at an address of this one.
     pub(super) fn note_other_cluster(&self, endpoint: &Endpoint, error: &HandshakeError) {
         if error.code() == Some(RejectCode::Cluster) && self.me().cluster_id.get().is_some() {
-            self.note(StrangerKind::OtherCluster, endpoint.address.to_string());
+            self.note(ConflictKind::OtherCluster, endpoint.address.to_string());
         }
     }
 
-    fn note(&self, kind: StrangerKind, address: String) {
-        let is_full = self.strangers().len() >= MAX_STRANGERS;
-        let stranger = Stranger { kind, address };
-        let mut met = lock(&self.0.strangers.met);
-        if let Some(time) = met.get_mut(&stranger) {
+    fn note(&self, kind: ConflictKind, address: String) {
+        let is_full = self.conflicts().len() >= MAX_CONFLICTS;
+        let conflict = Conflict { kind, address };
+        let mut met = lock(&self.0.conflicts.met);
+        if let Some(time) = met.get_mut(&conflict) {
             *time = Instant::now();
         } else if !is_full {
             tracing::warn!(
                 ?kind,
-                address = stranger.address,
+                address = conflict.address,
                 "met a control node that does not belong to this Raft group"
             );
-            met.insert(stranger, Instant::now());
+            met.insert(conflict, Instant::now());
         }
     }
 
     /// Makes this node stop for good.
     pub(crate) fn retire(&self, reason: String) {
-        self.0.strangers.retirement.send_replace(Some(reason));
+        self.0.conflicts.retirement.send_replace(Some(reason));
     }
 }
 
