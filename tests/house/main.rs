@@ -149,7 +149,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ),
     (
         "worker/src",
-        "lib worker local api_relay link handlers tasks services download socket status users fence data_dir descriptors budget hot_file reserve log_index uplink_addresses background options error",
+        "lib worker local api_relay link handlers tasks services download socket status users fence data_dir descriptors budget hot_file reserve log_index uplink_addresses clock background options error",
     ),
     ("worker/src/tasks", "supervisor machine setup data guard runtimes archives logs process"),
 ];

@@ -20,6 +20,7 @@
 mod api_relay;
 mod background;
 mod budget;
+mod clock;
 mod data_dir;
 mod descriptors;
 mod download;

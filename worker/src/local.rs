@@ -2,8 +2,9 @@
 //! decides.
 
 use crate::background::Background;
+use crate::clock::unix_ms;
 use crate::socket::{OpenSocket, Sockets};
-use crate::tasks::{Supervisor, TaskSummary, unix_ms};
+use crate::tasks::{Supervisor, TaskSummary};
 use axum::extract::State;
 use longshore_api::Lines;
 use longshore_api::local::{self, LocalLogQuery, LocalRestart, LocalRestartQuery, LocalStatus, LocalTask};

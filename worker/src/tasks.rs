@@ -26,7 +26,6 @@ pub(crate) use data::{DataStore, transfer_failure};
 pub use guard::run_guard;
 pub(crate) use guard::{ExecGuard, ExecPlan};
 pub(crate) use process::cgroup::Cgroup;
-pub(crate) use process::clock::{boot_ms, unix_ms};
 pub(crate) use process::lifecycle::MAX_SHUTDOWN_GRACE;
 pub(crate) use process::systemd::TasksUnit;
 pub(crate) use process::{Process, inherited_env};

@@ -2,9 +2,10 @@
 //! itself changes.
 
 use crate::budget::list_dir;
+use crate::clock::{boot_ms, unix_ms};
 use crate::data_dir::{LOCK_FILE, TASKS_DIR};
 use crate::socket::CurrentSession;
-use crate::tasks::{Cgroup, boot_ms, unix_ms};
+use crate::tasks::Cgroup;
 use longshore_archive::space::disk_fault;
 use longshore_wire::diagnostics::clock_skew_ms;
 use longshore_wire::info::{Disk, DiskLevel, MemoryInfo, NodeInfo};

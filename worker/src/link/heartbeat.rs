@@ -2,7 +2,8 @@
 
 use super::connection::{Attached, Connection};
 use super::report::Reporter;
-use crate::tasks::{RequiredLeases, Supervisor, boot_ms};
+use crate::clock::boot_ms;
+use crate::tasks::{RequiredLeases, Supervisor};
 use longshore_transport::Session;
 use longshore_wire::heartbeat::{HEARTBEAT_INTERVAL, Heartbeat, HeartbeatReply, Leases, METERED_HEARTBEAT_INTERVAL};
 use longshore_wire::{ClusterUri, Code, Failure, class, decode, encode};

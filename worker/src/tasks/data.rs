@@ -22,10 +22,10 @@ pub(super) use commands::io_failure;
 pub(crate) use commands::transfer_failure;
 pub(super) use contents::Inspection;
 
+use crate::clock::millis;
 use crate::data_dir::{DataDir, create_private_dir, create_traversable_dir, instance_link};
 use crate::tasks::data::workload::REQUESTS_DIR;
 use crate::tasks::logs;
-use crate::tasks::process::clock::millis;
 use crate::users::{AppUser, AppUsers};
 use entry::{DataEntry, Record, file_name, instance_of, list_dir, touch};
 use lineage::{DataUse, Lineage};

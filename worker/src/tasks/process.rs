@@ -1,9 +1,8 @@
-//! What the other layers need of the operating system: processes, their cgroups and mounts, and the boot clock.
+//! What the other layers need of the operating system: processes, and their cgroups and mounts.
 
 pub(super) mod account;
 pub(super) mod bind_mounts;
 pub(super) mod cgroup;
-pub(super) mod clock;
 pub(super) mod foreign_binary;
 mod identity;
 pub(super) mod launch_spec;

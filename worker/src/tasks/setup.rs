@@ -5,6 +5,7 @@ pub(super) mod render;
 pub(super) mod secrets;
 pub(super) mod spawn;
 
+use crate::clock::ClusterClock;
 use crate::data_dir::DataDir;
 use crate::fence::{Fence, WorkerName};
 use crate::services::Services;
@@ -15,7 +16,6 @@ use crate::tasks::data::DataStore;
 use crate::tasks::data::lineage::{Lineage, Origin};
 use crate::tasks::guard::handle::GuardHandle;
 use crate::tasks::process::blocking;
-use crate::tasks::process::clock::ClusterClock;
 use crate::tasks::runtimes::Runtimes;
 use crate::uplink_addresses::UplinkAddresses;
 use crate::users::AppUsers;

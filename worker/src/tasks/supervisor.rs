@@ -26,11 +26,11 @@ pub use export::Export;
 
 use crate::background::Background;
 use crate::budget::Kind;
+use crate::clock::ClusterClock;
 use crate::data_dir::{DataDir, is_valid_task_id};
 use crate::tasks::logs;
 use crate::tasks::machine::TaskMachine;
 use crate::tasks::process::blocking;
-use crate::tasks::process::clock::ClusterClock;
 use crate::tasks::runtimes::offer::Offer;
 use crate::tasks::setup::Context;
 use crate::uplink_addresses::UplinkAddresses;

@@ -1,9 +1,9 @@
 //! Downloads an archive and unpacks it.
 
 use super::Archives;
+use crate::clock::boot_ms;
 use crate::data_dir::create_traversable_dir;
 use crate::download::{DownloadSource, PartialDownload, disk_failure, file_digest, run_blocking};
-use crate::tasks::process::clock::boot_ms;
 use longshore_archive::{ArchiveError, Limits, peek, repair, unpack, unpacked_size};
 
 use longshore_wire::{Code, Digest, Failure};

@@ -4,9 +4,9 @@
 //! always returned, and never treated as "no data". All functions block.
 
 use super::lineage::Lineage;
+use crate::clock::millis;
 use crate::data_dir::{create_traversable_dir, replace_file};
 use crate::reserve;
-use crate::tasks::process::clock::millis;
 use longshore_wire::data::{DataContents, DataPolicy, is_default};
 use longshore_wire::{Labels, RequestId};
 use serde::{Deserialize, Serialize};

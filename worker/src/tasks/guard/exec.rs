@@ -14,7 +14,7 @@ mod output;
 pub(super) mod process;
 
 use super::{EXEC_SUBCOMMAND, self_command, send_json};
-use crate::tasks::process::clock::{boot_ms, millis};
+use crate::clock::{boot_ms, millis};
 use longshore_wire::job::ResponsePart;
 use longshore_wire::{Code, Failure, RequestId, decode, shorten};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with, sockopt};

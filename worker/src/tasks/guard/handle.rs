@@ -7,9 +7,9 @@ use super::{
     GUARD_SUBCOMMAND, GuardStatus, GuardUpdate, PLAN_FILE, STATUS_FILE, WorkerMessage, cleaner, read_json,
     self_command, send_json,
 };
+use crate::clock::boot_ms;
 use crate::hot_file;
 use crate::tasks::logs::LogWriter;
-use crate::tasks::process::clock::boot_ms;
 use crate::tasks::process::lifecycle::{DesiredState, RunOutcome};
 use crate::tasks::process::systemd::TasksUnit;
 use crate::tasks::process::{Process, blocking};

@@ -8,11 +8,11 @@ use super::{
     Condition, GuardStatus, LAUNCH_SUBCOMMAND, PLAN_FILE, STATUS_FILE, WorkerMessage, cleaner, output, read_json,
     self_command, send_json, try_send_json,
 };
+use crate::clock::{BootTimer, boot_ms, millis};
 use crate::hot_file;
 use crate::services::reserve_port;
 use crate::tasks::logs::LogWriter;
 use crate::tasks::process::cgroup::EnforcedLimits;
-use crate::tasks::process::clock::{BootTimer, boot_ms, millis};
 use crate::tasks::process::launch_spec::RenderedEnv;
 use crate::tasks::process::lifecycle::{
     Deadlines, DesiredState, MAX_SHUTDOWN_GRACE, RunOutcome, STOP_GRACE_PERIOD, StopCause,

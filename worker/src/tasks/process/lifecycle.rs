@@ -1,7 +1,7 @@
 //! How a run is controlled, and how it ends. Worker and guard exchange these types, and run different releases after an
 //! upgrade. So a new field needs a default, and no serialized name may change.
 
-use super::clock::millis;
+use crate::clock::millis;
 use longshore_wire::Runtime;
 use longshore_wire::data::is_default;
 use longshore_wire::lease::LeaseLength;

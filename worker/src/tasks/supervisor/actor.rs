@@ -12,10 +12,10 @@ mod task;
 
 use super::janitor::Garbage;
 use super::{Message, RequiredLeases, TaskSummary, record};
+use crate::clock::{boot_ms, millis};
 use crate::data_dir::is_valid_task_id;
 use crate::tasks::data::data_key;
 use crate::tasks::machine::{Action, Run, TaskMachine, Waiting};
-use crate::tasks::process::clock::{boot_ms, millis};
 use crate::tasks::process::lifecycle::{Lease, stop_timeout_ms};
 use crate::tasks::process::{blocking, kill_user_processes};
 use crate::tasks::runtimes::Runtimes;

@@ -4,8 +4,8 @@
 //! worker dies or hangs.
 
 use super::{Message, Supervisor};
+use crate::clock::boot_ms;
 use crate::tasks::data::DataKey;
-use crate::tasks::process::clock::boot_ms;
 use std::time::Duration;
 use tokio::sync::mpsc;
 

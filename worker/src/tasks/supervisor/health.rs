@@ -2,9 +2,9 @@
 
 mod probe;
 
+use crate::clock::boot_ms;
 use crate::tasks::machine::{HealthVerdict, Run};
 use crate::tasks::process::blocking;
-use crate::tasks::process::clock::boot_ms;
 use crate::tasks::setup::Context;
 use longshore_input::format_millis;
 use longshore_spawn::JoinSet;

@@ -5,7 +5,7 @@ use super::{
     ARG_VAR_PREFIX, DEADLINE_VAR, GuardRequest, RETRY_DELAY, TAIL_ONLY_VAR, TIMEOUT_VAR, WORKER_NAME_VAR, group,
     is_same_user, start_failure,
 };
-use crate::tasks::process::clock::BootTimer;
+use crate::clock::BootTimer;
 use crate::tasks::process::exit_code;
 use longshore_spawn::JoinSet;
 use longshore_wire::job::ResponsePart;

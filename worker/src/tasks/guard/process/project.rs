@@ -1,8 +1,8 @@
 //! The guard's side of a Compose project: it gives the launcher orders in place of signals, and relays its reports.
 
 use super::Guard;
+use crate::clock::boot_ms;
 use crate::tasks::guard::{Condition, send_json};
-use crate::tasks::process::clock::boot_ms;
 use crate::tasks::runtimes::compose::{DesiredProject, Ending, ProjectReport};
 use rustix::process::Signal;
 use tokio::net::UnixStream;

@@ -3,7 +3,7 @@
 use super::container::{Container, Status};
 use super::model::Model;
 use super::{Project, logs};
-use crate::tasks::process::clock::{boot_ms, millis};
+use crate::clock::{boot_ms, millis};
 use crate::tasks::runtimes::engine::{Error, WORKER_LABEL, elements};
 use crate::tasks::runtimes::plan::RunPlan;
 use futures_util::future::join_all;

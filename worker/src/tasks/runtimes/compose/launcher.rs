@@ -12,7 +12,7 @@ use super::judge::{Judge, Options, Repair, Scope, Step, UpError};
 use super::logs::{self, Logs};
 use super::report::{AdoptionReport, ProjectReport};
 use super::{Project, app_socket};
-use crate::tasks::process::clock::boot_ms;
+use crate::clock::boot_ms;
 use crate::tasks::process::lifecycle::RunOutcome;
 use crate::tasks::runtimes::engine::{Error, block_on};
 use crate::tasks::runtimes::plan::RunPlan;

@@ -2,9 +2,9 @@
 //! and removed after the last, so no power cut can leave containers that the worker does not know of.
 
 use super::Project;
+use crate::clock::boot_ms;
 use crate::hot_file;
 use crate::tasks::process::blocking;
-use crate::tasks::process::clock::boot_ms;
 use crate::tasks::runtimes::engine::block_on;
 use longshore_wire::Labels;
 use longshore_wire::Runtime;

@@ -5,7 +5,7 @@ use super::error::ProjectError;
 use super::judge::{Scope, UpError};
 use super::model::Model;
 use super::{Predecessor, Project, checks, logs};
-use crate::tasks::process::clock::boot_ms;
+use crate::clock::boot_ms;
 use crate::tasks::runtimes::engine::{Error, PROJECT_LABEL, elements};
 use crate::tasks::runtimes::plan::RunPlan;
 use serde_json::json;

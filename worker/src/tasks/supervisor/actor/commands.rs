@@ -1,10 +1,10 @@
 //! Validates, applies and persists the owner's commands. Processes start and stop at the next reconciliation.
 
 use super::{Actor, Task};
+use crate::clock::boot_ms;
 use crate::data_dir::is_valid_task_id;
 use crate::tasks::machine::{EventLosses, TaskMachine};
 use crate::tasks::process::blocking;
-use crate::tasks::process::clock::boot_ms;
 use crate::tasks::process::lifecycle::{MAX_STOP_TIMEOUT_MS, stop_timeout_ms};
 use crate::tasks::runtimes::engine::forget_version;
 use crate::tasks::setup::secrets;

@@ -1,9 +1,9 @@
 //! Keeps what a task reports about its data directory up to date.
 
+use crate::clock::boot_ms;
 use crate::tasks::data::Inspection;
 use crate::tasks::machine::TaskMachine;
 use crate::tasks::process::blocking;
-use crate::tasks::process::clock::boot_ms;
 use crate::tasks::process::lifecycle::RunOutcome;
 use crate::tasks::setup::Context;
 use longshore_wire::data::{DataContents, DataPolicy};

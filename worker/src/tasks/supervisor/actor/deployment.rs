@@ -1,7 +1,7 @@
 //! Does the background work of a task's deployment, and passes the results and the worker's state to its state machine.
 
+use crate::clock::unix_ms;
 use crate::tasks::machine::{Environment, PrepareJob, TaskMachine};
-use crate::tasks::process::clock::unix_ms;
 use crate::tasks::setup::Context;
 use crate::tasks::setup::prepare::{PrepareError, prepare, renders_to};
 use longshore_archive::LocalZone;

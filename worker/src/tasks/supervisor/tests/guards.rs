@@ -1,7 +1,7 @@
 //! Tests of what a guard enforces without a worker, and of cleanup after a guard is killed.
 
 use super::*;
-use crate::tasks::process::clock;
+use crate::clock;
 use crate::tasks::process::lifecycle::STOP_GRACE_PERIOD;
 use longshore_wire::lease::LeaseLength;
 use longshore_wire::worker::LEASE_TERM_MS;

@@ -1,7 +1,7 @@
 //! Keeps the launcher's picture of the containers current, from the engine's events.
 
 use super::Launcher;
-use crate::tasks::process::clock::{boot_ms, millis};
+use crate::clock::{boot_ms, millis};
 use crate::tasks::runtimes::compose::container::{Container, Status};
 use crate::tasks::runtimes::compose::events::{Action, Event};
 use crate::tasks::runtimes::compose::report::ProjectReport;
