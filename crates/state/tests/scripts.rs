@@ -207,6 +207,11 @@ fn restore() {
     check("restore");
 }
 
+#[test]
+fn restore_moved() {
+    check("restore_moved");
+}
+
 /// Runs the script that tests the limits on instance updates.
 #[test]
 fn update_limits() {

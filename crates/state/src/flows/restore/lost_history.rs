@@ -79,7 +79,7 @@ impl Flows {
         let mut moved = Task::new(instance, node, self.nodes().last_revision + 1);
         self.new_tasks().initialize(instance, &mut moved);
         let note = format!("data from after the restored snapshot is on '{}'", node.name);
-        if !instance.is_singleton() {
+        if !self.restored_tasks().has_one_task(instance) {
             // The report does not say which task this one replaced, so all of its group get the note.
             let group = instance.group_of(node);
             let holders =

@@ -81,7 +81,13 @@ impl<'a> RestoredTasks<'a> {
     /// key. Other tasks run concurrently, and are keyed by task id.
     pub(crate) fn run_key(self, status: &TaskStatus) -> &str {
         let name = instance_of(&status.task);
-        if self.instances.get(name).is_none_or(Instance::is_singleton) { name } else { status.task.as_str() }
+        if self.instances.get(name).is_none_or(|it| self.has_one_task(it)) { name } else { status.task.as_str() }
+    }
+
+    /// Whether each run of an instance replaces the one before.
+    pub(crate) fn has_one_task(self, instance: &Instance) -> bool {
+        let has_count_of_one = instance.on.task_count() == Some(1) && instance.per.is_none();
+        instance.is_singleton() || (has_count_of_one && self.nodes.level() >= SAFE_DEFAULTS)
     }
 
     /// Whether a reported task keeps running, although a restore has lost its record. It does until its instance has a
