@@ -8,6 +8,7 @@ use rustix::time::{
 };
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 use tokio::io::{Interest, unix::AsyncFd};
@@ -42,6 +43,15 @@ impl ClusterClock {
     /// Whether the two clocks disagree. The owner may be the one that is wrong, and be corrected later.
     pub(crate) fn differs(&self) -> bool {
         clock_skew_ms(self.unix_ms(), unix_ms()).is_some()
+    }
+
+    /// The time since a file was modified. It is zero if that is unknown, or while the clocks differ.
+    pub(crate) fn file_age(&self, path: &Path) -> Duration {
+        if self.differs() {
+            return Duration::ZERO;
+        }
+        let modified = path.metadata().and_then(|metadata| metadata.modified());
+        modified.ok().and_then(|time| time.elapsed().ok()).unwrap_or_default()
     }
 
     pub(crate) fn unix_ms(&self) -> u64 {
@@ -92,5 +102,15 @@ mod tests {
         let tomorrow = unix_ms() + DAY_MS;
         clock.set(tomorrow);
         assert!((tomorrow..tomorrow + DAY_MS).contains(&clock.unix_ms()) && clock.differs());
+    }
+
+    #[test]
+    fn files_do_not_age_while_the_clocks_differ() {
+        let (clock, file) = (ClusterClock::default(), tempfile::NamedTempFile::new().unwrap());
+        file.as_file().set_modified(SystemTime::now() - Duration::from_hours(48)).unwrap();
+        clock.set(unix_ms());
+        assert!(clock.file_age(file.path()) >= Duration::from_hours(48));
+        clock.set(unix_ms() - 48 * 3_600_000);
+        assert_eq!(clock.file_age(file.path()), Duration::ZERO);
     }
 }

@@ -163,6 +163,7 @@ fn the_tests_can_be_a_guard() {
 /// Starts an outbox of 64 KiB for each app, which never has a session.
 pub(crate) fn outbox(dir: &Path) -> Arc<Outbox> {
     let options = OutboxOptions {
+        clock: Default::default(),
         dir: dir.join("outbox"),
         archives_dir: dir.join("cache"),
         budget: crate::budget::Budget::new(dir),

@@ -1,6 +1,7 @@
 //! The handle of a running worker. It defines the order in which the components start and stop.
 
 use crate::background::Background;
+use crate::clock::ClusterClock;
 use crate::data_dir::DataDir;
 use crate::download::Downloader;
 use crate::error::StartError;
@@ -78,11 +79,12 @@ impl Worker {
         let (log_index, status) = (LogIndex::default(), StatusPublisher::new());
         let uplink = Uplink::new(session.clone(), log_index.clone());
         let labels = NodeLabels::open(data_dir.root(), options.labels.clone(), &background).await;
-        let outbox = Outbox::start(outbox_options(&options, &data_dir), uplink.clone(), &background);
+        let cluster_clock = Arc::default();
+        let outbox = Outbox::start(outbox_options(&options, &data_dir, &cluster_clock), uplink.clone(), &background);
         let (id_and_name, tracker) = ((node, fence.worker_name(&options.name)), background.tracker.clone());
         let sockets = Sockets::new(sockets, uplink, status.subscribe(), id_and_name, data_dir.root(), outbox, tracker);
         let context = Context {
-            cluster_clock: Default::default(),
+            cluster_clock,
             uplink_addresses: UplinkAddresses::new(options.resolver.nameservers.iter().map(SocketAddr::ip)),
             data: DataStore::new(data_dir.clone(), users.clone()),
             data_dir: data_dir.clone(),
@@ -325,8 +327,9 @@ async fn start_services(
     Ok(Services::start(services_options, background))
 }
 
-fn outbox_options(options: &Options, data_dir: &DataDir) -> OutboxOptions {
+fn outbox_options(options: &Options, data_dir: &DataDir, clock: &Arc<ClusterClock>) -> OutboxOptions {
     OutboxOptions {
+        clock: Arc::clone(clock),
         dir: data_dir.outbox_dir(),
         archives_dir: data_dir.archives_dir(),
         budget: Arc::clone(data_dir.budget()),

@@ -22,6 +22,7 @@ pub(super) use access::TaskOutbox;
 use super::Uplink;
 use crate::background::Background;
 use crate::budget::{Budget, Evictable, Kind};
+use crate::clock::ClusterClock;
 use longshore_wire::data::{DataCopy, DataFilter, DataPolicy};
 use longshore_wire::outbox::{OutboxBacklog, parse_data_name};
 use longshore_wire::{Code, Failure, app, topic};
@@ -47,6 +48,7 @@ pub(crate) struct OutboxOptions {
     /// The limit on each app's undelivered records.
     pub(crate) max_bytes: u64,
     pub(crate) metered: bool,
+    pub(crate) clock: Arc<ClusterClock>,
 }
 
 /// The outboxes of all apps on this worker.

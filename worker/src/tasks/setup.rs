@@ -48,7 +48,7 @@ pub(crate) struct Context {
     pub(crate) journal: bool,
     /// Whether the worker's directory is deleted when it exits, as that of `longshore dev` is.
     pub(crate) is_temporary: bool,
-    pub(crate) cluster_clock: ClusterClock,
+    pub(crate) cluster_clock: Arc<ClusterClock>,
     pub(crate) uplink_addresses: UplinkAddresses,
 }
 

@@ -1,5 +1,6 @@
 //! What a queue remembers of its delivered records, so that it can make up for a restore of the cluster. All calls block.
 
+use crate::clock::ClusterClock;
 use crate::data_dir::replace_file;
 use longshore_wire::RequestId;
 use longshore_wire::outbox::{OutboxPosition, TopicHistory};
@@ -60,8 +61,8 @@ impl Delivered {
     }
 
     /// The time since the last change was stored.
-    pub(super) fn age(&self) -> Duration {
-        age(&self.path)
+    pub(super) fn age(&self, clock: &ClusterClock) -> Duration {
+        clock.file_age(&self.path)
     }
 
     /// Takes the topic's current history. Returns whether the topic may lack records that must be sent again.
@@ -101,10 +102,4 @@ fn push_bounded<T>(list: &mut Vec<T>, item: T, max_len: usize) {
     if list.len() > max_len {
         list.remove(0);
     }
-}
-
-/// The time since a file was modified, or zero if that is unknown.
-pub(super) fn age(path: &Path) -> Duration {
-    let modified = path.metadata().and_then(|metadata| metadata.modified());
-    modified.ok().and_then(|time| time.elapsed().ok()).unwrap_or_default()
 }

@@ -1,7 +1,8 @@
 //! The files of one queue: numbers new records, and reads the oldest ones back as batches. All calls block.
 
-use super::delivered::{Delivered, StreamEnd, age};
+use super::delivered::{Delivered, StreamEnd};
 use super::recent::RecentIds;
+use crate::clock::ClusterClock;
 use longshore_wal::record::{HEADER_BYTES, Record};
 use longshore_wal::{Chunk, Options, Store, is_disk_full};
 use longshore_wire::outbox::{BufferedAppend, OutboxBatch, OutboxPosition, RecordId};
@@ -139,8 +140,8 @@ impl Log {
     }
 
     /// Whether the queue has been without files of records for so long that it can be deleted.
-    pub(super) fn is_abandoned(&self) -> bool {
-        let has_expired = self.delivered.topic_history.is_none() || self.delivered.age() >= EMPTY_RETENTION;
+    pub(super) fn is_abandoned(&self, clock: &ClusterClock) -> bool {
+        let has_expired = self.delivered.topic_history.is_none() || self.delivered.age(clock) >= EMPTY_RETENTION;
         self.is_empty() && self.store.total_bytes() == 0 && has_expired
     }
 
@@ -324,8 +325,8 @@ impl Log {
     }
 
     /// Deletes the delivered chunks that have expired, and the oldest of those beyond `max_bytes`.
-    pub(super) fn trim(&mut self, max_bytes: u64) -> io::Result<()> {
-        let has_expired = |chunk: &Chunk| age(&chunk.path) >= DELIVERED_RETENTION;
+    pub(super) fn trim(&mut self, max_bytes: u64, clock: &ClusterClock) -> io::Result<()> {
+        let has_expired = |chunk: &Chunk| clock.file_age(&chunk.path) >= DELIVERED_RETENTION;
         let is_idle = self.is_empty() && self.store.chunks().last().is_some_and(has_expired);
         let chunks = if is_idle { self.store.chunks() } else { self.spare_chunks() };
         let mut kept_bytes: u64 = chunks.iter().map(|chunk| chunk.bytes).sum();

@@ -4,6 +4,7 @@ use super::log::{Log, NewAppend, Size, write_failure};
 use super::writer::Writer;
 use super::{blocking, unix_ms};
 use crate::budget::{Budget, Evictable, Purpose, SMALL_WRITE};
+use crate::clock::ClusterClock;
 use crate::data_dir::create_private_dir;
 use longshore_archive::space::{Space, Usage};
 use longshore_util::atomic_file::sync_parent;
@@ -169,14 +170,14 @@ impl Queue {
 
     /// Deletes delivered records that have expired. They also never take more than the quota, or than the disk has left
     /// before it is low, so that they cause no warning.
-    pub(super) async fn trim(self: &Arc<Self>) -> io::Result<()> {
+    pub(super) async fn trim(self: &Arc<Self>, clock: Arc<ClusterClock>) -> io::Result<()> {
         let queue = Arc::clone(self);
         blocking(move || {
             let mut slot = queue.log.blocking_lock();
             let Some(log) = slot.as_mut() else { return Ok(()) };
             let space = Space::of(&fs::File::open(&queue.dir)?)?;
-            log.trim(queue.quota.max_bytes.min(DiskLevel::headroom(space.total_bytes, space.free.bytes)))?;
-            if log.is_abandoned() { queue.remove_files(&mut slot) } else { Ok(()) }
+            log.trim(queue.quota.max_bytes.min(DiskLevel::headroom(space.total_bytes, space.free.bytes)), &clock)?;
+            if log.is_abandoned(&clock) { queue.remove_files(&mut slot) } else { Ok(()) }
         })
         .await
     }

@@ -102,7 +102,7 @@ async fn send_batch(outbox: &Outbox, queue: &Arc<Queue>, max_bytes: u64) -> Resu
         return Ok(None);
     }
     // Only now, so that nothing expires during the outage that ends in a restore.
-    if let Err(error) = queue.trim().await {
+    if let Err(error) = queue.trim(Arc::clone(&outbox.options.clock)).await {
         tracing::warn!(%error, app = queue.app, "cannot delete delivered records of the outbox");
     }
     Ok(Some(receipt))

@@ -121,15 +121,15 @@ fn restore_reports_the_delivered_records_that_are_gone() {
             }
         };
         backdate();
-        log.trim(u64::MAX).unwrap();
+        log.trim(u64::MAX, &Default::default()).unwrap();
         topic.receive(&mut log, 0..0);
-        log.trim(u64::MAX).unwrap();
+        log.trim(u64::MAX, &Default::default()).unwrap();
         assert_eq!(chunk_paths(dir.path()).len(), 4, "the day counts from delivery");
         if has_expired {
             backdate();
         }
-        log.trim(0).unwrap();
-        assert!(!log.is_abandoned());
+        log.trim(0, &Default::default()).unwrap();
+        assert!(!log.is_abandoned(&Default::default()));
         drop(log);
 
         let mut topic = snapshot.restored();
@@ -181,7 +181,7 @@ fn restart_keeps_the_backlog_with_its_stream_and_starts_a_new_one() {
     let summary = |batch: &OutboxBatch| (batch.stream == first.stream, batch.first, batch.appends.len());
     assert_eq!(Vec::from_iter(drain(&mut log).iter().map(summary)), [(true, 1, 19), (false, 0, 1)]);
     assert_eq!(log.backlog().unwrap(), Default::default());
-    log.trim(0).unwrap();
+    log.trim(0, &Default::default()).unwrap();
     assert_eq!(chunk_paths(dir.path()).len(), 2);
 }
 
