@@ -5,7 +5,7 @@
 //! | a second process with a member's id | refuses the newcomer, which retires |
 //! | a node from before its restore | refuses it |
 //! | a later restore of its cluster | retires, if it has found that node at one of the cluster's addresses |
-//! | another cluster at one of its addresses | has no session with it |
+//! | another cluster, or its own clone, at one of the cluster's addresses | has no session with it |
 //!
 //! Each meeting becomes a problem in `status`. A restored node that merely dials this one may be a rehearsal, which must
 //! not stop the cluster that it was copied from.
@@ -106,11 +106,15 @@ impl Peers {
         }
     }
 
-    /// Notes a handshake that has failed because another cluster responds at an address of this one.
-    pub(super) fn note_other_cluster(&self, endpoint: &Endpoint, error: &HandshakeError) {
-        if error.code() == Some(RejectCode::Cluster) && self.me().cluster_id.get().is_some() {
-            self.note(ConflictKind::OtherCluster, endpoint.address.to_string());
-        }
+    /// Notes a handshake that has failed because another cluster, or a copy of this node, responds at an address of the
+    /// cluster. Neither can be told from the original, so both keep running.
+    pub(super) fn note_rejection(&self, endpoint: &Endpoint, error: &HandshakeError) {
+        let kind = match error.code() {
+            Some(RejectCode::Cluster) if self.me().cluster_id.get().is_some() => ConflictKind::OtherCluster,
+            Some(RejectCode::Cloned) => ConflictKind::Clone(self.me().node),
+            _ => return,
+        };
+        self.note(kind, endpoint.address.to_string());
     }
 
     fn note(&self, kind: ConflictKind, address: String) {

@@ -302,7 +302,7 @@ pub(super) async fn authenticate(
         Err(error) if error.code() == Some(RejectCode::SelfDialed) => None,
         Err(error) => {
             peers.0.record_rejection(&error);
-            peers.note_other_cluster(&endpoint, &error);
+            peers.note_rejection(&endpoint, &error);
             return Err(AttemptError::Handshake(endpoint, Box::new(error)));
         }
     };

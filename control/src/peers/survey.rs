@@ -165,7 +165,7 @@ async fn query(peers: &Peers, endpoint: &Endpoint, link: Link) -> ProbeResult {
         Ok((_, Membership::Empty)) => ProbeResult::Empty,
         Err(error) if error.code() == Some(RejectCode::SelfDialed) => ProbeResult::NoNode,
         Err(error) => {
-            peers.note_other_cluster(endpoint, &error);
+            peers.note_rejection(endpoint, &error);
             ProbeResult::Unknown(format!("{endpoint}: {error}"))
         }
     }

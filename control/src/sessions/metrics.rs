@@ -39,6 +39,7 @@ fn reason_label(error: &HandshakeError) -> &'static str {
             RejectCode::Credential => "credential",
             RejectCode::Role => "role",
             RejectCode::SelfDialed => "self_dialled",
+            RejectCode::Cloned => "cloned",
             RejectCode::Busy => "busy",
             RejectCode::Binding => "binding",
             RejectCode::Revoked => "revoked",

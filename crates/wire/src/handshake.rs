@@ -189,6 +189,8 @@ pub enum RejectCode {
     Revoked,
     /// 10: the worker is waiting for admission by an admin. Only sent after a correct proof.
     NotAdmitted,
+    /// 11: the client is another process with the server's node id.
+    Cloned,
     /// A code that this release does not know.
     Other(u16),
 }
@@ -206,6 +208,7 @@ impl From<RejectCode> for u16 {
             RejectCode::Binding => 8,
             RejectCode::Revoked => 9,
             RejectCode::NotAdmitted => 10,
+            RejectCode::Cloned => 11,
             RejectCode::Other(number) => number,
         }
     }
@@ -224,6 +227,7 @@ impl From<u16> for RejectCode {
             8 => Self::Binding,
             9 => Self::Revoked,
             10 => Self::NotAdmitted,
+            11 => Self::Cloned,
             other => Self::Other(other),
         }
     }

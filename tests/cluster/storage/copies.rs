@@ -129,6 +129,18 @@ fn a_clone_is_named_and_does_not_start_again() {
     put(&group, 1, "key");
 }
 
+#[test]
+fn a_clone_of_the_only_control_node_names_the_original() {
+    let mut group = ControlGroup::start(1, "");
+    let clone = group.add(&[0]);
+    group.nodes[0].suspend();
+    copy_disk(&group.data_dir(0), &group.data_dir(clone));
+    group.nodes[0].signal(rustix::process::Signal::CONT);
+    group.nodes[clone].start(&[]);
+    let message = wait_group_problems(&group.cli(clone), &["control_node_conflict"]);
+    assert!(message.contains("is a clone of"), "{message}");
+}
+
 /// Restores a snapshot of the cluster into the data directory of node `index`.
 fn restore(group: &ControlGroup, index: usize) {
     let (file, disk) = (group.dir.path().join("snap"), group.data_dir(index));

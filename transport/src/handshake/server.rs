@@ -151,7 +151,8 @@ fn validate_hello(identity: &Identity, hello: &Hello, info: &LinkInfo) -> Result
             "node id {} is this control node's own id: the address points back to this node, or its data directory was copied",
             hello.node
         );
-        return rejected(RejectCode::SelfDialed, message);
+        let is_clone = hello.incarnation.zip(identity.boot).is_some_and(|(theirs, ours)| theirs.boot != ours);
+        return rejected(if is_clone { RejectCode::Cloned } else { RejectCode::SelfDialed }, message);
     }
     if hello.cluster != identity.cluster {
         return rejected(

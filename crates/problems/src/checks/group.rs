@@ -29,7 +29,8 @@ fn describe(inputs: &Inputs, Conflict { kind, address }: &Conflict) -> Finding {
     let (message, advice) = match kind {
         ConflictKind::Clone(node) => {
             let name = inputs.state.nodes().node_name(*node);
-            (format!("The control node at {address} is a clone of {name}, and shares its id"), rejoin)
+            let advice = "Stop the machine that is the copy, move its data directory aside, and start it as a new node";
+            (format!("The control node at {address} is a clone of {name}, and shares its id"), advice)
         }
         ConflictKind::Stale => (format!("The control node at {address} has data from before the restore"), rejoin),
         ConflictKind::Restored => (
