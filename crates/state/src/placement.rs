@@ -74,8 +74,12 @@ impl Placer {
         let mut load = Cow::Borrowed(&self.load.loads);
         let mut commands = Vec::new();
         let mut to_close = BTreeSet::new();
-        for (name, tracker) in &mut self.instances {
-            let Some(instance) = state.flows.instances.get(name) else { continue };
+        // Instances that wait for room get it in the order in which they were started.
+        let trackers = self.instances.iter_mut().filter(|(_, tracker)| tracker.has_work());
+        let mut trackers =
+            Vec::from_iter(trackers.filter_map(|(name, it)| Some((state.flows.instances.get(name)?, it))));
+        trackers.sort_by_key(|(instance, tracker)| tracker.needs_room().then_some(instance.revision));
+        for (instance, tracker) in trackers {
             let context = PlanContext { state, workers: &self.workers, loads: &load, now_ms: self.now_ms };
             let grouping = tracker.per().and_then(|label| self.groupings.get_mut(label));
             let moves = tracker.plan(context, instance, grouping, &mut to_close);
@@ -90,7 +94,7 @@ impl Placer {
             }
             commands.extend(moves.chunks(MAX_NODES_PER_COMMAND).map(|moves| {
                 Command::Assign(Assignment {
-                    instance: name.clone(),
+                    instance: instance.name.clone(),
                     revision: instance.revision,
                     moves: moves.to_vec(),
                 })

@@ -4,12 +4,13 @@ mod filter;
 
 use crate::flows::deployments::failure_message;
 use crate::flows::reports::filter::TaskChange;
+use crate::flows::stability::ends_long_run;
 use crate::flows::tasks::Task;
 use crate::flows::{Flows, replay};
 use crate::nodes::registry::stale_epoch_error;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use longshore_wire::deployment::{Phase, WaveWait};
-use longshore_wire::level::PROBLEMS;
+use longshore_wire::level::{PROBLEMS, SAFE_DEFAULTS};
 use longshore_wire::task::TaskStatus;
 use longshore_wire::verdict::{Lifetime, Verdict};
 use longshore_wire::{Epoch, NodeId, StatusMessage, TaskId};
@@ -75,6 +76,10 @@ impl Flows {
         self.overdue().track_success(&mut task, status.as_ref(), now_ms);
         if self.level() >= PROBLEMS {
             task.stability.track(task.status.as_ref(), status.as_ref(), now_ms);
+        }
+        if self.level() >= SAFE_DEFAULTS && !task.partitions.is_empty() {
+            task.has_worked |=
+                task.status.as_ref().zip(status.as_ref()).is_some_and(|(old, new)| ends_long_run(old, new));
         }
         let failure = if self.nodes().replays_old_rollouts() {
             task.apply_status(status);

@@ -35,6 +35,11 @@ impl Task {
         self.stability.crashes.is_some_and(|it| it.count >= CRASH_LOOP_FAILURES && it.is_current(now_ms))
     }
 
+    /// Whether the task has crashed, and has not recovered, even if it is ready at the moment.
+    pub(crate) fn is_crashing(&self) -> bool {
+        self.status.as_ref().is_some_and(has_crashed)
+    }
+
     /// Since when the task has been trying to start, in Unix milliseconds by the cluster's clock.
     pub fn down_since_ms(&self) -> Option<u64> {
         self.stability.down_since_ms.filter(|_| self.status.as_ref().is_some_and(is_trying))
@@ -68,8 +73,7 @@ impl Stability {
 
     fn track_downtime(&mut self, old: Option<&TaskStatus>, new: Option<&TaskStatus>, now_ms: u64) {
         let is_same_outage = old.zip(new).is_some_and(|(old, new)| {
-            let was_brief_run =
-                old.state == TaskState::Running && new.since_ms.abs_diff(old.since_ms) < MIN_READY_TIME_MS;
+            let was_brief_run = old.state == TaskState::Running && !ends_long_run(old, new);
             is_trying(old) || old.state == TaskState::Stopping || was_brief_run
         });
         // A stop continues an outage, but begins none: it has a timeout of its own.
@@ -99,6 +103,11 @@ impl Crashes {
 pub(super) fn recovery_after(recovered_ms: Option<u64>, works: bool, now_ms: u64) -> Option<u64> {
     let since_ms = recovered_ms.unwrap_or(now_ms);
     (works || now_ms.saturating_sub(since_ms) >= STABLE_RUN_MS).then_some(since_ms)
+}
+
+/// Whether a run that was ready for [`MIN_READY_TIME_MS`] has ended between two reports.
+pub(super) fn ends_long_run(old: &TaskStatus, new: &TaskStatus) -> bool {
+    old.state == TaskState::Running && new.since_ms.abs_diff(old.since_ms) >= MIN_READY_TIME_MS
 }
 
 fn has_crashed(status: &TaskStatus) -> bool {

@@ -33,7 +33,7 @@ use std::collections::BTreeMap;
 /// | secret rollouts | `secrets` |
 /// | operators and restores | `stop`, `unconfirmed` |
 /// | schedules | `runs` |
-/// | the worker's reports | `status`, `stability`, `has_been_healthy`, `delivery` |
+/// | the worker's reports | `status`, `stability`, `has_been_healthy`, `has_worked`, `delivery` |
 /// | the worker's owner | `start_error` |
 /// | every change that the worker must hear of | `revision`, `oldest_revision`, `update` |
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +109,9 @@ pub struct Task {
     /// For a worker that sends no verdict: whether an earlier run of this attempt was ready for long enough.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_been_healthy: bool,
+    /// For a task with partitions: whether any of its runs has been ready for more than a moment. Recorded from feature level 14.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_worked: bool,
     #[serde(flatten)]
     pub(crate) secrets: HeldSecrets,
     /// Set once the task has lost events, and while it has a backlog or an announced blockage.
@@ -167,6 +170,7 @@ impl Task {
             deployment: None,
             turns: Turns::default(),
             has_been_healthy: false,
+            has_worked: false,
             stability: Stability::default(),
             secrets: HeldSecrets::default(),
             delivery: None,

@@ -85,6 +85,17 @@ impl InstanceTracker {
         self.requirements.as_ref()?.per.as_deref()
     }
 
+    /// Whether a new task takes something that another instance could have instead.
+    pub(super) fn needs_room(&self) -> bool {
+        self.requirements.as_ref().is_some_and(|it| !(it.reserve.is_zero() && it.ports.is_empty()))
+    }
+
+    /// Whether the next plan may have workers to examine.
+    pub(super) fn has_work(&self) -> bool {
+        let Deferred { delayed, lacking_room } = &self.deferred;
+        self.is_new || !(self.changed.is_empty() && delayed.is_empty() && lacking_room.is_empty())
+    }
+
     /// Plans the moves for one instance. `grouping` is that of [`Self::per`]. Adds the workers whose leases must expire
     /// to `to_close`.
     pub(super) fn plan(

@@ -52,6 +52,16 @@ fn instances_of_one_plan_share_the_room_and_the_rest_waits_for_it() {
 }
 
 #[test]
+fn room_goes_to_the_instance_that_has_waited_longest() {
+    let mut fixture = machines();
+    for name in ["a", "b", "c", "z", "d"] {
+        fixture.run(start(name, "one", ""));
+    }
+    fixture.stop("b");
+    assert_eq!(fixture.tasks(), ["a@w0", "c@w0", "z@w1"]);
+}
+
+#[test]
 fn changed_totals_admit_new_tasks_and_evict_none() {
     let mut fixture = machines();
     fixture.run(start("a", "all", ""));

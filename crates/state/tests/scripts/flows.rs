@@ -78,6 +78,7 @@ fn verdict(part: &str) -> Option<Verdict> {
         "healthy" => Verdict::Healthy,
         "completed" => Verdict::Completed,
         "recovered" => Verdict::failed(Cause::Unhealthy, Course::Recovered, None),
+        "crashing" => Verdict::failed(Cause::Crashed, Course::Retrying, None),
         "exited" => Verdict::failed(Cause::Exited, Course::Persistent, None),
         _ => return None,
     })
@@ -147,7 +148,7 @@ impl Runner {
         Command::Assign(Assignment { instance, revision: line.number("revision", current_revision), moves })
     }
 
-    /// Parses `TASK:STATE[@REVISION][:restarted][:old][:PARTITION]`. With `old` the task has received no update, and
+    /// Parses `TASK:STATE[@REVISION][:restarted][:old][:sinceMS][:PARTITION]`. With `old` the task has received no update, and
     /// with `PARTITION` it still holds that partition.
     pub(super) fn status(&self, word: &str) -> TaskStatus {
         let parts: Vec<&str> = word.split(':').collect();
@@ -166,7 +167,7 @@ impl Runner {
             state: task_state(state),
             restarts: parts.contains(&"restarted").into(),
             exit_code: None,
-            since_ms: 0,
+            since_ms: parts.iter().find_map(|part| part.strip_prefix("since")?.parse().ok()).unwrap_or(0),
             message: None,
             health: None,
             schedule: None,
