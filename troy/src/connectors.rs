@@ -53,6 +53,11 @@ trait Connector: Sized + 'static {
         &[&["in"]]
     }
 
+    /// Why these settings allow no input, if they do not.
+    fn input_obstacle(&self) -> Option<String> {
+        None
+    }
+
     /// Opens the connector's resources, calls [`Context::mark_ready`], and runs until the source is exhausted and the
     /// input queues are closed. An error stops the flow.
     async fn run(self, context: Context<'_>) -> Result<()>;
@@ -95,6 +100,7 @@ type RunFn = Box<dyn for<'a> FnOnce(Context<'a>) -> LocalBoxFuture<'a, Result<()
 pub(crate) struct PreparedConnector {
     pub(crate) emits_replies: bool,
     pub(crate) inputs: InputPorts,
+    pub(crate) input_obstacle: Option<String>,
     pub(crate) run: RunFn,
 }
 
@@ -113,7 +119,7 @@ fn prepare<C: Connector>(settings: &ConnectorSettings) -> Result<PreparedConnect
             reject_unused_setting(format!("`{name}` on this connector type"))?;
         }
     }
-    let inputs = connector.inputs();
+    let (inputs, input_obstacle) = (connector.inputs(), connector.input_obstacle());
     let reassembler = settings.reassembler.clone();
     let run: RunFn = if settings.preprocessors.iter().any(NamedConfig::is_gelf_chunking) {
         Box::new(|context| {
@@ -128,7 +134,7 @@ fn prepare<C: Connector>(settings: &ConnectorSettings) -> Result<PreparedConnect
     } else {
         Box::new(|context| Box::pin(connector.run(context)))
     };
-    Ok(PreparedConnector { emits_replies: C::EMITS_REPLIES, inputs, run })
+    Ok(PreparedConnector { emits_replies: C::EMITS_REPLIES, inputs, input_obstacle, run })
 }
 
 /// Returns the constructor for a connector type such as `file`, or an error that lists the known types.

@@ -15,6 +15,8 @@ use tokio::time::sleep;
 
 /// An upload counts as advancing for one second for each this many bytes, which is a link of 128 kbit/s.
 const MIN_UPLOAD_BYTES_PER_SECOND: usize = 16 << 10;
+/// The topic of the cluster's own events.
+const BUILT_IN_TOPIC: &str = "events";
 
 /// Why a request waits without an error: the worker holds it until it is connected.
 pub(super) const CLUSTER_IS_SILENT: &str =
@@ -56,6 +58,12 @@ impl Connector for ClusterTopic {
         let has_processors = !settings.preprocessors.is_empty() || !settings.postprocessors.is_empty();
         let Config { group, .. } = settings.config()?;
         Ok(Self { topic: configured_topic(settings)?, group, format: settings.format()?, has_processors })
+    }
+
+    fn input_obstacle(&self) -> Option<String> {
+        (self.topic == BUILT_IN_TOPIC).then(|| {
+            format!("the topic '{BUILT_IN_TOPIC}' is built in and read-only; write to a topic of another name")
+        })
     }
 
     async fn run(self, context: Context<'_>) -> Result<()> {

@@ -101,6 +101,9 @@ impl Engine {
         let link = match connect {
             ConnectStmt::PipelineToConnector { to, .. } => {
                 let index = find_endpoint(&names.connectors, "connector", to)?;
+                if let Some(obstacle) = &self.connectors[index].input_obstacle {
+                    return Err(error_at(to, obstacle));
+                }
                 let inputs = self.connectors[index].inputs;
                 let queue = inputs.iter().position(|ports| ports.iter().any(|port| port == to.port()));
                 Link::Sink { index, queue: queue.ok_or_else(|| unknown_port_error(to, "input", inputs.concat()))? }

@@ -17,6 +17,12 @@ fn errors_show_file_line_and_highlighted_source() {
         (pipeline("select event from in into nowhere;"), "main.troy:2:", "`nowhere`"),
         (pipeline("select aggr::stats::count() from in into out;"), "main.troy:2:", "needs a window"),
         (pipeline("create stream s; select 1 from in into s; select 2 from s into s;"), "main.troy:2:", "cycle"),
+        (
+            connector("t", "cluster_topic", r#"codec = "json", config = {"topic": "events"}"#)
+                + &route_through("io", "p", PASSTHROUGH, "t"),
+            "main.troy:",
+            "read-only",
+        ),
         (pipeline(PASSTHROUGH) + "connect /pipeline/p to /pipeline/p;", "main.troy:3:", "cycle"),
         (
             route_through("io", "p", PASSTHROUGH, "io/side"),
