@@ -5,7 +5,7 @@ mod query;
 
 use crate::engine::Engine;
 use crate::socket::AppSocket;
-use crate::troy::{Args, ModuleSearch, Program, Source};
+use crate::troy::{Args, Flow, ModuleSearch, Program, Source};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Parser;
 use std::env;
@@ -40,9 +40,20 @@ pub(crate) enum Command {
         stop_timeout: Duration,
     },
     /// Run one pipeline: read JSON lines from standard input, and write the events of all ports to standard output
+    ///
+    /// Exits with 1 if a line was invalid or an event has failed.
     Query {
-        /// A file that contains the statements of a pipeline
+        /// A file that contains the statements of a pipeline, or with --pipeline one that defines flows
         file: PathBuf,
+        /// Run the pipeline that the flow creates under this name
+        #[arg(long, value_name = "NAME")]
+        pipeline: Option<String>,
+        /// The flow that creates the pipeline
+        #[arg(long, default_value = "main", requires = "pipeline")]
+        flow: String,
+        /// Set a flow argument, as for `run`
+        #[arg(long = "arg", value_name = "NAME=VALUE", value_parser = parse_argument, requires = "pipeline")]
+        args: Vec<(String, String)>,
         /// Use a simulated clock: event number n (0, 1, 2, …) arrives at n × NS nanoseconds
         #[arg(long, value_name = "NS")]
         clock: Option<u64>,
@@ -65,7 +76,18 @@ impl Command {
             Self::Run { file, flow, args, stop_timeout } => {
                 build_local_engine(&file, flow.as_deref(), &args)?.run(None, stop_timeout).await
             }
-            Self::Query { file, clock } => query::run_query(&file, clock).await,
+            Self::Query { file, pipeline, flow, args, clock } => {
+                if clock.is_some() {
+                    crate::troy::make_random_deterministic();
+                }
+                let source = Source::open(&file, ModuleSearch::Machine)?;
+                let query = match &pipeline {
+                    Some(name) => bind_arguments(&Program::parse(&source)?, &flow, &args)?.pipeline(name)?,
+                    None => crate::troy::parse_query(&source)?,
+                };
+                let name = pipeline.unwrap_or_else(|| file.file_stem().unwrap_or_default().to_string_lossy().into());
+                query::run_query(name, &query, clock).await
+            }
             Self::Describe { file } => describe::describe(&file),
             Self::Task => run_task().await,
             Self::TryGrok => crate::troy::serve_trials(),
@@ -80,7 +102,10 @@ fn build_local_engine(file: &Path, flow: Option<&str>, cli_args: &[(String, Stri
     if flow.is_none() && cli_args.is_empty() && !deployed.is_empty() {
         return Engine::build(&deployed);
     }
-    let flow = flow.unwrap_or("main");
+    Engine::build(&[bind_arguments(&program, flow.unwrap_or("main"), cli_args)?])
+}
+
+fn bind_arguments(program: &Program, flow: &str, cli_args: &[(String, String)]) -> Result<Flow> {
     let mut args = Args::new();
     let defaults = if cli_args.is_empty() { Args::new() } else { program.defaults(flow)? };
     for (name, text) in cli_args {
@@ -89,7 +114,7 @@ fn build_local_engine(file: &Path, flow: Option<&str>, cli_args: &[(String, Stri
             longshore_input::parse_argument(text, default).map_err(|reason| anyhow!("--arg {name}: {reason}"))?;
         ensure!(args.insert(name.clone(), value).is_none(), "--arg {name} is given more than once");
     }
-    Engine::build(&[program.instantiate(flow, &args)?])
+    program.instantiate(flow, &args)
 }
 
 /// Runs the flow that the worker specified in the `LONGSHORE_*` environment variables.

@@ -7,13 +7,13 @@ use crate::hub::READ_BUFFER_BYTES;
 use crate::log::log_line;
 use crate::pipeline::{Pipeline, PipelineOutputs};
 use crate::prelude::*;
-use crate::troy::{self, ModuleSearch, Source, format_error};
-use anyhow::{Context as _, Result};
+use crate::troy::format_error;
+use anyhow::{Context as _, Result, ensure};
 use std::io::{BufWriter, StdoutLock, Write, stdout};
-use std::path::Path;
 use std::rc::Rc;
 use tokio::io::{AsyncReadExt, stdin};
 use tremor_common::time::nanotime;
+use tremor_script::ast::Query;
 
 /// The state of the `query` command, which feeds lines from standard input through one pipeline.
 struct QueryRunner {
@@ -26,14 +26,15 @@ struct QueryRunner {
     /// The origin URI that is attached to each input event.
     origin: Rc<EventOriginUri>,
     line_number: u64,
+    invalid_lines: u64,
     /// The events that the pipeline has emitted and that are not printed yet.
     results: PipelineOutputs,
     out: BufWriter<StdoutLock<'static>>,
 }
 
-/// Runs the pipeline in `file` until standard input ends. Events still buffered in windows or batches are not printed.
-pub(super) async fn run_query(file: &Path, clock: Option<u64>) -> Result<()> {
-    let mut query = QueryRunner::load(file, clock)?;
+/// Runs a pipeline until standard input ends. Events still buffered in windows or batches are not printed.
+pub(super) async fn run_query(name: String, ast: &Query<'static>, clock: Option<u64>) -> Result<()> {
+    let mut query = QueryRunner::new(name, ast, clock)?;
     let mut stdin = stdin();
     let mut buffer = vec![0; READ_BUFFER_BYTES];
     let mut ticks = tokio::time::interval(TICK_INTERVAL);
@@ -50,17 +51,14 @@ pub(super) async fn run_query(file: &Path, clock: Option<u64>) -> Result<()> {
         query.print()?;
         query.out.flush()?;
     }
+    let failures = query.invalid_lines + query.pipeline.errors;
+    ensure!(failures == 0, "{failures} of the events failed");
     Ok(())
 }
 
 impl QueryRunner {
-    fn load(file: &Path, clock: Option<u64>) -> Result<Self> {
-        if clock.is_some() {
-            troy::make_random_deterministic();
-        }
-        let ast = troy::parse_query(&Source::open(file, ModuleSearch::Machine)?)?;
-        let name = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let pipeline = Pipeline::build(name, &ast).map_err(format_error)?;
+    fn new(name: String, ast: &Query<'static>, clock: Option<u64>) -> Result<Self> {
+        let pipeline = Pipeline::build(name, ast).map_err(format_error)?;
         let format =
             Format::new(&NamedConfig::Plain("json".to_owned()), &[NamedConfig::Plain("separate".to_owned())], &[])?;
         let input = pipeline.inputs.iter().position(|input| input.port == Port::In).unwrap_or(0);
@@ -71,6 +69,7 @@ impl QueryRunner {
             decoder: format.decoder()?,
             origin: Rc::new(EventOriginUri { scheme: "tremor-stdin".to_owned(), ..EventOriginUri::default() }),
             line_number: 0,
+            invalid_lines: 0,
             results: Vec::new(),
             out: BufWriter::with_capacity(READ_BUFFER_BYTES, stdout().lock()),
         })
@@ -99,6 +98,7 @@ impl QueryRunner {
                 }
                 Ok(None) => {}
                 Err(error) => {
+                    self.invalid_lines += 1;
                     log_line(format_args!("error: line {} of the input is not JSON: {error}", self.line_number))
                 }
             }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use tremor_script::arena::Arena;
 use tremor_script::ast::optimizer::Optimizer;
-use tremor_script::ast::{ConnectStmt, CreateStmt, CreateTargetDefinition, FlowDefinition, ImutExpr};
+use tremor_script::ast::{ConnectStmt, CreateStmt, CreateTargetDefinition, FlowDefinition, ImutExpr, Query};
 use tremor_script::deploy::Deploy;
 use tremor_script::lexer::{Lexer, Token};
 use tremor_script::pos::Span;
@@ -29,6 +29,18 @@ pub(crate) struct Flow {
 impl Flow {
     fn new(name: &str, definition: FlowDefinition<'static>) -> Self {
         Self { name: name.to_owned(), creates: definition.creates, connections: definition.connections }
+    }
+
+    /// The statements of the pipeline that the flow creates under this name, with its arguments bound.
+    pub(crate) fn pipeline(&self, name: &str) -> Result<Query<'static>> {
+        let pipelines = BTreeMap::from_iter(self.creates.iter().filter_map(|create| match &create.defn {
+            CreateTargetDefinition::Pipeline(definition) => Some((&create.instance_alias, (definition, &create.with))),
+            CreateTargetDefinition::Connector(_) => None,
+        }));
+        let (definition, with) = pipelines.get(&name.to_owned()).with_context(|| {
+            format!("flow '{}' has no pipeline '{name}'; it has {}", self.name, quoted_list(pipelines.keys().copied()))
+        })?;
+        definition.to_query(with, &mut ast_helper()).map_err(format_error)
     }
 }
 

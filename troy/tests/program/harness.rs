@@ -130,9 +130,14 @@ impl FlowProcess {
 
     /// Waits for the process to exit, asserts its exit code, and returns its log.
     pub(crate) fn wait_for_exit(&mut self, code: i32) -> String {
-        let status = self.wait(|this| this.child.try_wait().unwrap());
-        assert_eq!(status.code(), Some(code), "{}", self.read_file("log"));
-        self.read_file("log")
+        let (actual, log) = self.exit();
+        assert_eq!(actual, Some(code), "{log}");
+        log
+    }
+
+    /// Waits for the process, and returns its exit code and log.
+    pub(crate) fn exit(&mut self) -> (Option<i32>, String) {
+        (self.wait(|this| this.child.try_wait().unwrap()).code(), self.read_file("log"))
     }
 }
 

@@ -8,7 +8,8 @@ use std::collections::HashSet;
 fn query(text: &str, events: &[Value], options: &[&str]) -> (Vec<Value>, String) {
     let mut query = FlowProcess::start(&[&["query", "q.trickle"], options].concat(), &[("q.trickle", text)]);
     query.send(&Vec::from_iter(events.iter().map(Value::to_string)).join("\n"));
-    let log = query.close_input().wait_for_exit(0);
+    let (code, log) = query.close_input().exit();
+    assert_eq!(code, Some(log.contains("error: ").into()), "{log}");
     (query.events(), log)
 }
 
