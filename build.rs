@@ -1,8 +1,8 @@
 //! Sets the build id: `LONGSHORE_BUILD` if it is set, otherwise the git commit. Also chooses linker options.
-//! `cli` uses this script too.
+//! `cli` uses this script too, which then lists the sources that its Rust template includes.
 
 use std::env;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// A node's release string, which includes the build id, is limited to 64 bytes.
@@ -23,6 +23,10 @@ fn main() {
     );
     println!("cargo::rustc-env=LONGSHORE_BUILD={build}");
 
+    if env!("CARGO_PKG_NAME") == "longshore-cli" {
+        write_api_sources().expect("the sources of the crate `api` are readable");
+    }
+
     // This is not in `.cargo/config.toml`, which `cargo install --git` ignores.
     // The client's own profile also counts as `debug`.
     let is_shipped = env!("CARGO_PKG_NAME") == "longshore-cli" || env::var("PROFILE").is_ok_and(|it| it == "release");
@@ -30,6 +34,25 @@ fn main() {
     if try_link(option).is_some() {
         println!("cargo::rustc-link-arg-bins={option}");
     }
+}
+
+/// Writes an expression with the path and the text of each source file of the crate `api`.
+fn write_api_sources() -> std::io::Result<()> {
+    println!("cargo::rerun-if-changed=../api/src");
+    let (root, mut dirs, mut entries) = (std::fs::canonicalize("../api")?, vec![PathBuf::from("src")], Vec::new());
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(root.join(&dir))? {
+            let path = dir.join(entry?.file_name());
+            if root.join(&path).is_dir() {
+                dirs.push(path);
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                entries.push(format!("({path:?}, include_str!({:?}))", root.join(&path)));
+            }
+        }
+    }
+    entries.sort();
+    let out_dir = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default());
+    std::fs::write(out_dir.join("api_sources.rs"), format!("&[{}]", entries.join(",")))
 }
 
 /// Links an empty program with this option, and returns `None` if that fails.

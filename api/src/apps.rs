@@ -313,6 +313,12 @@ responses! {
         /// The timeout that the app sets for this request, in milliseconds.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub timeout_ms: Option<u64>,
+        /// How many of these requests a worker runs at a time, if the app sets that.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub slots: Option<u16>,
+        /// The flow whose tasks get the request, if the app names one.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub flow: Option<String>,
     }
 
     /// A file in an archive.

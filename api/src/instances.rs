@@ -44,6 +44,8 @@ routes! {
     ///
     /// The change applies on top of the target of a running rollout, or else on top of the current specification.
     UPDATE: POST "/v1/instances/{instance}/update", Operate, ((), Json<UpdateInstance>) -> Json<Instance>;
+    /// Restarts the tasks in waves.
+    RESTART: POST "/v1/instances/{instance}/restart", Operate, ((), Json<StartRollout>) -> Json<Instance>;
     /// Reverts the last rollout. The instance's `rollback` field shows what that changes.
     ROLLBACK: POST "/v1/instances/{instance}/rollback", Operate, ((), Json<StartRollout>) -> Json<Instance>;
     /// Continues a rollout that waits for promotion after its canaries.

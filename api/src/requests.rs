@@ -5,11 +5,13 @@
 mod exec;
 mod fan_out;
 mod machine;
+mod map;
 
 pub use exec::{Exec, ExecLine};
 pub(crate) use fan_out::FAN_OUT_HEADERS;
 pub use fan_out::{Batch, NodeError, NodeResult, Timeout, WORKERS};
 pub use machine::{DiskSpace, MachineInfo, Space};
+pub use map::{JobError, MapQuery};
 
 use crate::Outcome;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -20,6 +22,9 @@ routes! {
     SEND_ONE: POST "/v1/nodes/{node}/request", Operate, ((), Json<NodeRequest>) -> Json<RequestResult>, site();
     /// Sends a request to many workers.
     SEND: POST "/v1/requests", Operate, ((), Json<FleetRequest>) -> Lines<RequestResult>, site(), reply_headers(FAN_OUT_HEADERS);
+    /// Upgrades the connection to a map, which hands requests to the workers that have free slots.
+    MAP: POST "/v1/map", Operate, (MapQuery, ()) -> Raw, site(), status(101),
+        headers(&[("Upgrade", "`longshore-map/1`, with `Connection: upgrade`")]);
     /// Queries a worker for the outcome of a request whose reply was lost.
     OUTCOME: GET "/v1/nodes/{node}/requests/{id}", Read, (OutcomeQuery, ()) -> Json<RequestOutcome>, site();
     /// Runs a command on workers.

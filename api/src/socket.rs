@@ -29,7 +29,11 @@ routes! {
     ///
     /// The status is 204 (`None` in Rust) if none arrives within 30 s.
     NEXT_REQUEST: GET "/v1/requests", Task, ((), ()) -> Json<Option<IncomingRequest>>, also_status(204);
-    /// Replies to a request.
+    /// Streams the body of a request that `is_large`. It can be read once.
+    REQUEST_BODY: GET "/v1/requests/{id}/body", Task, ((), ()) -> Raw;
+    /// Tells whether the caller of a request has stopped waiting.
+    CANCELLATION: GET "/v1/requests/{id}/cancellation", Task, (CancellationQuery, ()) -> Json<RequestCancellation>;
+    /// Replies to a request. The reply may have any size.
     REPLY: POST "/v1/requests/{id}/reply", Task, (ReplyQuery, Raw) -> Raw, status(204);
     /// Lists the providers of a service that the task's flow declares under `uses`.
     PROVIDERS: GET "/v1/services/{name}", Task, ((), ()) -> Json<UpstreamProviders>;
@@ -80,6 +84,13 @@ requests! {
         /// The name or id of the provider's worker, which must be within the reach. By default, the nearest provider.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub node: Option<String>,
+    }
+
+    /// Options of a query for a cancellation.
+    pub struct CancellationQuery {
+        /// Whether to wait up to 30 s for the cancellation.
+        #[serde(default)]
+        pub wait: bool,
     }
 
     /// Options of a reply.
@@ -185,5 +196,14 @@ responses! {
         /// The body in base64, if it is not valid UTF-8.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub body_base64: Option<String>,
+        /// Whether the body is over 1 MiB, and must be read from `/v1/requests/{id}/body`.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub is_large: bool,
+    }
+
+    /// Whether a request is still worth working on.
+    pub struct RequestCancellation {
+        /// True if the caller has left, has timed out, or has its reply.
+        pub cancelled: bool,
     }
 }

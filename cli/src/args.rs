@@ -16,6 +16,7 @@ pub mod kv;
 pub mod local;
 pub mod login;
 pub mod maintenance;
+pub mod map;
 pub mod node;
 pub mod on_site;
 pub mod outcome;
@@ -216,6 +217,8 @@ pub enum Command {
     Queue(queue::Queue),
     /// Send a request to an app on workers and print the replies
     Request(fleet::Request),
+    /// Run a job for each file or line on the workers with free slots
+    Map(map::Map),
     /// Look up the outcome of a request whose reply was lost
     Outcome(outcome::Outcome),
     /// Copy files to and from workers

@@ -9,6 +9,7 @@ pub(crate) mod fleet;
 pub(crate) mod floor;
 pub(crate) mod follow;
 pub mod instance;
+pub(crate) mod map;
 pub(crate) mod nodes;
 pub(crate) mod options;
 pub(crate) mod plan;

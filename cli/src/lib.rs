@@ -92,6 +92,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Shell(args) => commands::shell(&remote().await?, &args).await,
         Command::Queue(args) => commands::queue(&remote().await?, args, globals.explicit_timeout).await,
         Command::Request(args) => commands::request(&remote().await?, &args).await,
+        Command::Map(args) => commands::map(&remote().await?, &args).await,
         Command::Outcome(args) => commands::outcome(&remote().await?, &args).await,
         Command::File(args) => commands::file(&remote().await?, args).await,
         Command::Forward(args) => {

@@ -25,12 +25,27 @@ pub use units::{
     format_age, format_count, format_duration, format_names, format_size, format_time_of_day, format_timestamp,
 };
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::Serialize;
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Whether a write to standard output has failed with a broken pipe.
 static STDOUT_CLOSED: AtomicBool = AtomicBool::new(false);
+
+/// The reply to a request in JSON output. Valid JSON is embedded, other text becomes a string, and the rest is base64.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum JsonReply {
+    Reply(Box<serde_json::value::RawValue>),
+    ReplyBase64(String),
+}
+
+impl JsonReply {
+    pub(crate) fn new(reply: &[u8]) -> Self {
+        longshore_wire::json::embed(reply).map_or_else(|| Self::ReplyBase64(BASE64_STANDARD.encode(reply)), Self::Reply)
+    }
+}
 
 /// How results are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 //! ```text
 //! attach ─▶ determines a connecting worker's owner ─▶ proxy: its session, commands and reports (one actor per worker)
 //! fanout ─▶ requests ─▶ route ─▶ the worker's session, on this node or on its owner
+//! map ─▶ route: hands a caller's jobs to the workers that have free slots
 //! redirect, drain, successors: direct workers to other control nodes
 //! certificates: makes workers test a new certificate
 //! logs: merges the output of tasks
@@ -19,6 +20,7 @@ mod drain;
 mod fanout;
 mod logs;
 mod machines;
+mod map;
 mod ownership;
 mod proxy;
 pub(crate) mod redirect;
@@ -31,9 +33,10 @@ mod usage;
 pub(crate) use attach::Attacher;
 pub(crate) use certificates::CertificateAnnouncer;
 pub(crate) use drain::WorkerHandover;
-pub(crate) use fanout::{FanOut, FanOutRequest, ResponseEvent, WorkerResponse};
+pub(crate) use fanout::{FanOut, FanOutRequest, ResponseEvent, WorkerResponse, record_app_request};
 pub(crate) use logs::{Follow, LogContent, LogItem, LogReader, LogSelection, Logs};
 pub(crate) use machines::collect_machines;
+pub(crate) use map::{Map, MapRequest, app_request};
 pub(crate) use ownership::wake_proxies_on_change;
 pub(crate) use proxy::{AttachedSession, Proxies, ProxyOptions, WorkerConnection};
 pub(crate) use requests::{WorkerRequest, WorkerRequests};

@@ -137,7 +137,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ("cli/src", "main lib commands common client running descriptors args logging output error"),
     (
         "cli/src/common",
-        "upgrade follow wait warnings plan sites progress delivery options arguments services instance task apps source nodes queue fleet shell streams failover failures floor reconnect remote",
+        "upgrade follow wait warnings plan sites progress delivery options arguments services instance task apps source nodes queue fleet map shell streams failover failures floor reconnect remote",
     ),
     (
         "crates/state/src",
@@ -145,7 +145,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     ),
     (
         "transport/src",
-        "lib fuzzing race dial listen session handshake memory quic ws proxy tls auth link admission budget descriptors log_limit trace tcp files backoff",
+        "lib fuzzing map_frames race dial listen session handshake memory quic ws proxy tls auth link admission budget descriptors log_limit trace tcp files backoff",
     ),
     (
         "worker/src",

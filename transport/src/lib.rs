@@ -9,6 +9,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `session` | multiplexes requests, notifications and streams over one link |
+//! | `map_frames` | carries the jobs of a map, on a stream or an upgraded connection |
 //! | `handshake`, `auth` | the mutual authentication protocol; secrets and proofs |
 //! | `race`, `dial`, `listen` | create links: to the fastest of several endpoints, to one endpoint, from clients |
 //! | `quic`, `ws`, `proxy`, `tls`, `tcp` | the layers of a link |
@@ -30,6 +31,7 @@ mod handshake;
 mod link;
 mod listen;
 mod log_limit;
+pub mod map_frames;
 mod memory;
 mod proxy;
 mod quic;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! ask, more, stop ─▶ jobs ─▶ echo · node · app · exec · file · upgrade   a cancellable response, sent in parts
-//! streams ─────────────────▶ forward · files · exports · shell           a TCP connection, a file or a terminal
+//! streams ─────────────────▶ forward · files · exports · shell · app     a TCP connection, a file, a terminal or jobs
 //! configure, reboot ───────▶ the node's process · reboot                 repeated across the restart
 //! echo ────────────────────▶ the same bytes                              for clients, and as a liveness probe
 //! ```
@@ -24,7 +24,6 @@ mod jobs;
 mod progress;
 mod reboot;
 mod shell;
-mod subprocess;
 mod upgrade;
 
 use crate::background::Background;
@@ -155,7 +154,7 @@ impl Handlers {
                 downloader,
                 worker_stop: background.stop.clone(),
             },
-            apps: AppHandler { tasks, archives, mailbox: sockets.mailbox() },
+            apps: AppHandler::new(tasks, archives, sockets.mailbox()),
             outbox: sockets.outbox(),
             machine,
             background,
@@ -210,7 +209,7 @@ impl Handlers {
         });
     }
 
-    /// Handles an incoming stream: a port forward, a shell or a file read.
+    /// Handles an incoming stream: a port forward, a shell, a lane of jobs or a file read.
     pub(crate) fn handle_stream(&self, session: &Session, class: &str, body: &[u8], stream: Stream) {
         match class {
             class::FORWARD => match decode(body) {
@@ -228,6 +227,12 @@ impl Handlers {
                         inner.shells.serve(request, stream, &inner.background.stop).await;
                         drop(session);
                     });
+                }
+                Err(error) => stream.reset(decode_failure(error)),
+            },
+            class::LANE => match decode(body) {
+                Ok(open) => {
+                    self.spawn_stream(session, |handlers| async move { handlers.0.apps.serve_lane(open, stream).await })
                 }
                 Err(error) => stream.reset(decode_failure(error)),
             },

@@ -27,7 +27,7 @@ use key_cache::KeyCache;
 pub(crate) use labels::NodeLabels;
 pub(crate) use listener::bind;
 use local::LocalWorker;
-pub(crate) use mailbox::{IntakeState, Mailbox, MailboxRegistration};
+pub(crate) use mailbox::{IntakeState, Mailbox, MailboxRegistration, RequestBody};
 use outbox::TaskOutbox;
 pub(crate) use outbox::{Outbox, OutboxOptions};
 pub(crate) use run_state::Partitions;

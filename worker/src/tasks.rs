@@ -10,7 +10,7 @@
 //! | [`runtimes`] | runs a plan as an executable, a container or a Compose project |
 //! | [`archives`] | the cache of unpacked apps |
 //! | [`logs`] | writes and reads a task's log |
-//! | [`process`] | processes, cgroups, mounts and the boot clock |
+//! | [`process`] | processes, cgroups and mounts |
 
 pub(crate) mod archives;
 mod data;
@@ -24,18 +24,18 @@ mod supervisor;
 
 pub(crate) use data::{DataStore, transfer_failure};
 pub use guard::run_guard;
-pub(crate) use guard::{ExecGuard, ExecPlan};
+pub(crate) use guard::{ExecGuard, ExecPlan, Pipes, RequestLauncher};
 pub(crate) use process::cgroup::Cgroup;
+pub(crate) use process::inherited_env;
 pub(crate) use process::lifecycle::MAX_SHUTDOWN_GRACE;
 pub(crate) use process::systemd::TasksUnit;
-pub(crate) use process::{Process, inherited_env};
 pub(crate) use runtimes::Runtimes;
 pub use runtimes::compose::Exported;
 pub use runtimes::compose_obstacles;
 pub(crate) use runtimes::offer::Offer;
 pub(crate) use setup::Context;
 pub use supervisor::Export;
-pub(crate) use supervisor::{RequiredLeases, Supervisor, TaskSummary, shell};
+pub(crate) use supervisor::{ActiveLauncher, RequiredLeases, Supervisor, TaskSummary, shell};
 
 #[cfg(test)]
 mod simulation;

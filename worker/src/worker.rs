@@ -76,10 +76,9 @@ impl Worker {
         let (current_session, session) = watch::channel(Err("not connected yet".to_owned()));
         let (downloader, archives) = start_downloads(&data_dir, &options, session.clone(), &background).await?;
         let services = start_services(node, &options, &data_dir, &fence, session.clone(), &background).await?;
-        let (log_index, status) = (LogIndex::default(), StatusPublisher::new());
+        let (log_index, status, cluster_clock) = (LogIndex::default(), StatusPublisher::new(), Arc::default());
         let uplink = Uplink::new(session.clone(), log_index.clone());
         let labels = NodeLabels::open(data_dir.root(), options.labels.clone(), &background).await;
-        let cluster_clock = Arc::default();
         let outbox = Outbox::start(outbox_options(&options, &data_dir, &cluster_clock), uplink.clone(), &background);
         let (id_and_name, tracker) = ((node, fence.worker_name(&options.name)), background.tracker.clone());
         let sockets = Sockets::new(sockets, uplink, status.subscribe(), id_and_name, data_dir.root(), outbox, tracker);

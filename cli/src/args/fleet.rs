@@ -65,11 +65,12 @@ impl Exec {
 #[derive(Debug, Args)]
 #[command(
     override_usage = "longshore request NODE APP[/NAME] [BODY]\n       longshore request --where SELECTOR APP[/NAME] [BODY]\n       \
-longshore request --task TASK APP[/NAME] [BODY]"
+longshore request --task TASK APP[/NAME] [BODY]\n       longshore request --any [--where SELECTOR] APP[/NAME] [BODY]\n       \
+longshore request --key KEY APP[/NAME] [BODY]"
 )]
 #[command(after_help = "The built-in handlers `node` (machine information) and `echo` can be used in place of an app.")]
 pub struct Request {
-    /// Target worker; omit it with --where, --all or --task
+    /// Target worker; omit it with --where, --all, --task, --any or --key
     #[arg(value_name = "NODE")]
     pub first: String,
     /// Name of the app, and of the request if it is not `main`
@@ -83,12 +84,18 @@ pub struct Request {
     /// Send the request to this running task, for example counter-2
     #[arg(long, conflicts_with_all = ["selector", "all"])]
     pub task: Option<String>,
+    /// Send the request to one worker that has a free slot, and print only its reply
+    #[arg(long, conflicts_with_all = ["all", "task", "batch"])]
+    pub any: bool,
+    /// Send the request to the task that holds this key's partition, and print only its reply
+    #[arg(long, conflicts_with_all = ["selector", "all", "task", "batch", "any"], allow_hyphen_values = true)]
+    pub key: Option<String>,
 }
 
 /// The positional arguments of `longshore request`, assigned to their meanings.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ParsedRequest<'a> {
-    /// The target worker; `None` if `--where`, `--all` or `--task` selects the target.
+    /// The target worker; `None` if an option selects the target.
     pub node: Option<&'a str>,
     /// The `APP[/NAME]` argument.
     pub app: &'a str,
@@ -104,13 +111,13 @@ impl Request {
         let first = self.first.as_str();
         let second = self.second.as_deref();
         let third = self.third.as_deref();
-        if self.selection.selector().is_none() && self.task.is_none() {
+        if self.selection.selector().is_none() && self.task.is_none() && !self.any && self.key.is_none() {
             let app = second.ok_or("missing app name; usage: longshore request NODE APP[/NAME] [BODY]")?;
             return Ok(ParsedRequest { node: Some(first), app, body: third });
         }
         match third {
             None => Ok(ParsedRequest { node: None, app: first, body: second }),
-            Some(_) => Err("a node cannot be combined with --where, --all or --task".to_owned()),
+            Some(_) => Err("a node cannot be combined with --where, --all, --task, --any or --key".to_owned()),
         }
     }
 }

@@ -51,6 +51,9 @@ Examples:
   longshore flow update shop --where region=north --dry-run
   longshore flow update shop --store-options --batch 25% --auto-rollback"))]
     Update(Update),
+    /// Restart the tasks of an instance in waves. The rollout continues in the cluster after Ctrl-C
+    #[command(after_help = STORED_OPTIONS_HELP)]
+    Restart(Restart),
     /// Continue a rollout that waits for promotion after its canary
     #[command(mut_arg("force", |arg| arg.help("Continue even if a canary is failing")))]
     Promote(Promote),
@@ -66,6 +69,7 @@ impl Flow {
             Self::Start(Start { consents, .. }) | Self::Promote(Promote { consents, .. }) => *consents,
             Self::Upgrade(Upgrade { waves, .. })
             | Self::Update(Update { waves, .. })
+            | Self::Restart(Restart { waves, .. })
             | Self::Rollback(Rollback { waves, .. }) => waves.consents,
             _ => ConsentFlags::default(),
         }
@@ -234,6 +238,18 @@ pub struct Upgrade {
     /// App version to upgrade to [default: the newest]
     #[arg(long, value_name = "VERSION")]
     pub to: Option<u32>,
+    /// Show which tasks would restart, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub waves: RolloutFlags,
+}
+
+/// The command-line arguments of `longshore flow restart`.
+#[derive(Debug, Args)]
+pub struct Restart {
+    #[command(flatten)]
+    pub instance: InstanceArg,
     /// Show which tasks would restart, without changing anything
     #[arg(long)]
     pub dry_run: bool,

@@ -8,7 +8,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Common commands", &["status", "apply", "app", "flow", "task", "node", "dashboard"]),
     ("Set up", &["dev", "init", "join", "run", "doctor", "config", "discover"]),
     ("Work on machines", &["shell", "exec", "file", "forward", "queue", "local", "drain"]),
-    ("Resources of apps", &["secret", "data", "service", "kv", "topic", "request", "outcome"]),
+    ("Resources of apps", &["secret", "data", "service", "kv", "topic", "request", "map", "outcome"]),
     ("Operate the cluster", &["cluster", "events", "webhook", "snapshot", "recover"]),
     ("Access", &["login", "logout", "token", "credential", "context"]),
     ("Other", &["version", "completions", "man"]),

@@ -89,6 +89,7 @@ pub(crate) async fn flow(remote: &Remote, args: Flow) -> anyhow::Result<()> {
         Flow::Resume(args) => change_state(remote, args, instances::RESUME, ["resuming", "resumed"]).await,
         Flow::Upgrade(args) => rollout::upgrade(remote, &args).await,
         Flow::Update(args) => rollout::update(remote, &args).await,
+        Flow::Restart(args) => rollout::restart(remote, &args).await,
         Flow::Promote(args) => rollout::promote(remote, &args).await,
         Flow::Rollback(args) => rollout::rollback(remote, &args).await,
     }

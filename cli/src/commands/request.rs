@@ -1,5 +1,7 @@
 //! `longshore request`: sends a request to an app or a built-in handler on workers.
 
+mod any;
+
 use crate::args::fleet::{ParsedRequest, Request};
 use crate::common::Remote;
 use crate::common::fleet::ResponseStream;
@@ -10,17 +12,22 @@ use crate::error::CliError;
 use crate::output::{self, Format};
 use anyhow::Context as _;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use longshore_api::requests::{self, FleetRequest, RequestResult};
+use longshore_api::requests::{self, FleetRequest, MapQuery, RequestResult};
 use longshore_wire::json::ExactJson;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::io::AsyncReadExt as _;
 
 /// The maximum number of bytes read from standard input. The API rejects a body of this size anyway.
-const MAX_INPUT_BYTES: u64 = 2 * 1024 * 1024;
+const MAX_INPUT_BYTES: u64 = longshore_wire::job::MAX_BODY_BYTES as u64 + 1;
 
 /// Runs `longshore request`: sends the request to the selected workers, and prints their replies.
 pub(crate) async fn request(remote: &Remote, args: &Request) -> anyhow::Result<()> {
     let ParsedRequest { node, app, body } = args.parse_positionals().map_err(CliError::usage)?;
+    if args.any || args.key.is_some() {
+        let (selector, key) = (args.selection.selector.clone(), args.key.clone());
+        return any::request(remote, MapQuery { request: app.to_owned(), selector, key, ..MapQuery::default() }, body)
+            .await;
+    }
     let nodes: Vec<String> = node.into_iter().map(str::to_owned).collect();
     let targets = Targets::new(remote, &args.selection, &nodes);
     let Targets { selector, nodes, batch, timeout } = targets.clone();

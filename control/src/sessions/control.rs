@@ -139,6 +139,7 @@ fn parse_stream_request(head: Head<'_>, body: Bytes) -> Result<StreamRequest, Fa
         (class::SHELL, Some(worker)) => StreamRequest::Worker(worker, class::SHELL, body),
         (class::FILE_READ, Some(worker)) => StreamRequest::Worker(worker, class::FILE_READ, body),
         (class::DATA_READ, Some(worker)) => StreamRequest::Worker(worker, class::DATA_READ, body),
+        (class::LANE, Some(worker)) => StreamRequest::Worker(worker, class::LANE, body),
         (class::SERVICE, Some(worker)) => StreamRequest::Worker(worker, class::SERVICE, body),
         (class::TUNNEL, None) => StreamRequest::Tunnel(decode(&body).map_err(decode_failure)?),
         (class::BLOB_PUT, None) => StreamRequest::PutBlob(decode(&body).map_err(decode_failure)?),

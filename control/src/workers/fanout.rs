@@ -13,6 +13,8 @@
 mod audit;
 mod job_poller;
 
+pub(crate) use audit::record_app_request;
+
 use super::requests::WorkerRequests;
 use crate::consensus::Group;
 use crate::lifecycle::Lifecycle;

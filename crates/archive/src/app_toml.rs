@@ -29,6 +29,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use toml::Spanned;
 
@@ -100,6 +101,9 @@ struct RawAppToml {
     requests: BTreeMap<String, Spanned<RawRequest>>,
 }
 
+/// Each slot may take two of the 4,096 processes that an app can have.
+const MAX_SLOTS: u16 = 1024;
+
 /// A `[requests.NAME]` table of `app.toml`, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
@@ -107,6 +111,8 @@ struct RawRequest {
     /// Omitted when a running task handles the request.
     entry: Option<Spanned<Vec<String>>>,
     timeout: Option<Spanned<String>>,
+    slots: Option<Spanned<i64>>,
+    flow: Option<Spanned<String>>,
 }
 
 /// A `[flows.NAME]` table of `app.toml`, before validation.
@@ -351,7 +357,17 @@ impl Source<'_> {
                 0 => Err("the timeout must be at least 1ms".to_owned()),
                 millis => Ok(millis),
             })?;
-        Ok(RequestEntry { entry: self.entry(raw.entry)?, timeout_ms })
+        let slots = raw.slots.map(|slots| {
+            let count =
+                u16::try_from(*slots.get_ref()).ok().filter(|count| *count <= MAX_SLOTS).and_then(NonZeroU16::new);
+            count.ok_or_else(|| self.error_at(slots.span().start, format!("slots must be from 1 to {MAX_SLOTS}")))
+        });
+        if let (Some(flow), Some(_)) = (&raw.flow, &raw.entry) {
+            let reason = "a request with an entry starts its own process, and reaches no flow; remove one of the two";
+            return Err(self.error_at(flow.span().start, reason));
+        }
+        let flow = raw.flow.map(Spanned::into_inner);
+        Ok(RequestEntry { entry: self.entry(raw.entry)?, timeout_ms, slots: slots.transpose()?, flow })
     }
 
     /// Validates and converts a flow's `limits` table.

@@ -126,6 +126,9 @@ pub(crate) fn check(manifest: &Manifest, limits: &Limits) -> Result<(), ArchiveE
     }
     for (name, request) in &manifest.requests {
         check_name("request", name).map_err(ArchiveError::ManifestInvalid)?;
+        if let Some(flow) = request.flow.as_ref().filter(|flow| !manifest.flows.contains_key(*flow)) {
+            return Err(ArchiveError::Refused(format!("requests.{name}.flow: the app has no flow {flow:?}")));
+        }
         if manifest.runtime == Runtime::Exec
             && let Some(executable) = request.entry.first()
         {

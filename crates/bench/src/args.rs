@@ -119,6 +119,12 @@ pub(crate) enum Command {
     Fanout(Fanout),
     /// Load time and transfer size of the dashboard's first screen. Needs chromium and chromedriver
     Dashboard(Dashboard),
+    /// The rate of `longshore map` on many simulated workers, compared with ten
+    Map {
+        /// Number of workers
+        #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(10..=50_000))]
+        count: u32,
+    },
     /// The cost of watching the problems of a large fleet, and the alerts when half of it is cut off
     Outage {
         /// Number of workers

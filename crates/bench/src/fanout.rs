@@ -163,7 +163,7 @@ pub(crate) async fn wait_for_distribution(fleet: &Fleet, predicate: impl Fn(&[u3
 }
 
 /// Waits until the given control node reports all workers as ready.
-async fn wait_until_all_ready(cluster: &Cluster, api_node: usize) -> anyhow::Result<()> {
+pub(crate) async fn wait_until_all_ready(cluster: &Cluster, api_node: usize) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {
         let not_ready = NodeQuery { selector: Some("role=worker && state!=ready".to_owned()), ..NodeQuery::default() };

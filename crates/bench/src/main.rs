@@ -18,6 +18,7 @@ mod figures;
 mod files;
 mod http;
 mod kv;
+mod map;
 mod node;
 mod outage;
 mod outbox;
@@ -78,6 +79,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Command::Storm(args) => storm::storm(args, timing, &builds).await?,
         Command::Control(args) => control::control(args, timing, &builds).await?,
         Command::Fanout(args) => fanout::fanout(args, timing, &builds).await?,
+        Command::Map { count } => map::map(*count, timing, &builds[0]).await?,
         Command::Queue(args) => queue::queue(args, timing, &builds[0]).await?,
         Command::Dashboard(args) => dashboard::dashboard(args, timing, &builds).await?,
         Command::Outage { count } => outage::outage(*count, timing, &builds[0]).await?,

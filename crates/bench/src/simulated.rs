@@ -4,6 +4,7 @@
 //! They all run in this process, but each has its own source address, TLS state and session.
 
 mod jobs;
+mod lane;
 mod machine;
 mod tasks;
 

@@ -38,6 +38,11 @@ fn rpc_is_compared_with_a_bare_relay() {
 }
 
 #[test]
+fn a_map_is_measured_on_two_fleets() {
+    assert!(cases(&["map"])[0]["ratio"].is_number());
+}
+
+#[test]
 fn services_are_measured_over_the_relay_and_directly() {
     assert_eq!(cases(&["service"]).len(), 8);
 }

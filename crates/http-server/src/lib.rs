@@ -28,7 +28,7 @@ pub use input::{FromBody, Input};
 pub use json::json;
 pub use problem::{Problem, convert_rejection};
 pub use reply::{IntoReply, Reply, Streamed, paginate};
-pub use routes::{BufferedRequest, Endpoint, Routes};
+pub use routes::{BufferedRequest, Endpoint, Routes, openapi_document};
 pub use serve::{RelayedBy, RelayedConnection, Server, Socket};
 pub use upgrade::upgrade;
 

@@ -5,13 +5,14 @@ use crate::input::{FromBody, Input};
 use crate::reply::{IntoReply, Reply};
 use crate::{Problem, array, connection};
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodFilter, on};
 use flate2::read::DeflateDecoder;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use longshore_api::route::Spec;
-use longshore_api::{Route, openapi};
+use longshore_api::{Raw, Route, Upload, openapi};
 use serde::de::DeserializeOwned;
 use std::sync::{Arc, LazyLock};
 
@@ -23,6 +24,11 @@ static OPENAPI_DOCUMENT: LazyLock<String> = LazyLock::new(|| {
     let compressed: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/openapi.deflate"));
     std::io::read_to_string(DeflateDecoder::new(compressed)).expect("the build script has compressed it")
 });
+
+/// Returns the OpenAPI document, which takes less room in a binary than [`openapi::document`].
+pub fn openapi_document() -> &'static str {
+    &OPENAPI_DOCUMENT
+}
 
 type ResponseFuture = BoxFuture<'static, Result<Response, Problem>>;
 /// Decodes a request, and starts to handle it.
@@ -94,6 +100,25 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         self.push(spec, (!B::IS_STREAMED).then_some(limit), Box::new(handler))
     }
 
+    /// Adds a route with a raw body of any size, which its handler streams.
+    pub fn add_streamed<const N: usize, Q, R, F, T>(
+        self,
+        route: Route<N, Q, Raw, R>,
+        handler: impl Fn(State<S>, Input<N, Q, Body>) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        Q: DeserializeOwned + 'static,
+        F: Future<Output = Result<T, Problem>> + Send + 'static,
+        T: IntoReply<R> + 'static,
+    {
+        let spec = route.spec();
+        let handler = move |state, received| {
+            let input = Input::parse::<Upload>(spec, received)?;
+            Ok(respond(spec, Box::pin(handler(State(state), input))))
+        };
+        self.push(spec, None, Box::new(handler))
+    }
+
     fn push(mut self, spec: &'static Spec, max_body_bytes: Option<usize>, handler: Handler<S>) -> Self {
         let state = self.state.clone();
         let handler = Arc::new(move |received| handler(state.clone(), received));
@@ -115,7 +140,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     /// Adds `/v1/openapi.json`.
     pub fn with_openapi(self) -> Self {
         self.add(openapi::DOCUMENT, async |_, _| {
-            Ok(Reply::stream(OPENAPI_DOCUMENT.as_str()).header("content-type", "application/json"))
+            Ok(Reply::stream(openapi_document()).header("content-type", "application/json"))
         })
     }
 

@@ -82,6 +82,11 @@ pub enum TopicCommand {
     },
 }
 
+/// The partition to which a key belongs.
+pub fn partition_of(key: &str, partitions: u32) -> u32 {
+    crc32fast::hash(key.as_bytes()) % partitions.max(1)
+}
+
 /// All topics. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
 pub struct Topics {

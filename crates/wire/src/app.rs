@@ -74,7 +74,12 @@ impl Manifest {
             |executable: &String| is_installed(executable) || (is_template(executable) && !is_packed(executable));
         let has_outside_entry =
             *runtime == Runtime::Exec && entries.filter_map(|entry| entry.first()).any(is_outside_archive);
-        let requests = requests.values().map(|RequestEntry { entry: _, timeout_ms: _ }| level::FLEET);
+        let requests =
+            requests.values().map(
+                |RequestEntry { entry: _, timeout_ms: _, slots, flow }| {
+                    if slots.is_some() || flow.is_some() { level::SAFE_DEFAULTS } else { level::FLEET }
+                },
+            );
         let files = files.iter().map(
             |FileEntry { path: _, size: _, sha256: _, executable: _, link }| {
                 if link.is_some() { level::DURABLE_WORKERS } else { level::FIRST }
@@ -130,7 +135,7 @@ impl Flow {
 }
 
 /// A request that an app declares in its manifest.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RequestEntry {
     /// The command line, relative to the unpacked archive; empty if a running task handles the request.
@@ -139,6 +144,12 @@ pub struct RequestEntry {
     /// The response timeout in milliseconds; `None` to use only the caller's timeout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
+    /// How many of these requests a worker runs at a time; `None` for its number of CPUs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slots: Option<std::num::NonZeroU16>,
+    /// Only the tasks of this flow get the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flow: Option<String>,
 }
 
 /// The entry for one file of an archive in the manifest.

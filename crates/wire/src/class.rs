@@ -8,7 +8,7 @@
 //! | client → control node | `kv` | | |
 //! | API caller, for one worker → control node | | | `forward`, `file.read`, `shell` |
 //! | client, control node → an addressed worker | `echo` | | |
-//! | control node → an addressed worker | `ask`, `more`, `stop`, `logs`, `usage`, `settings` | | `forward`, `file.read`, `shell` |
+//! | control node → an addressed worker | `ask`, `more`, `stop`, `logs`, `usage`, `settings` | | `forward`, `file.read`, `shell`, `lane` |
 //! | control node → control node | `leaving`, `superseded`, `credential_use`, `node_summaries`, `new_certificate`, `kernel_boot`, `upgrade`, `secret_key.*`, `raft.*` | | `tunnel`, `blob.*`, `file.get`, `raft.snapshot` |
 //!
 //! A request addressed to a worker is forwarded until it reaches that worker, whose handlers respond. Such a request
@@ -128,6 +128,8 @@ pub const NEW_CERTIFICATE: &str = "new_certificate";
 pub const FORWARD: &str = "forward";
 /// An interactive command on a worker. [`ShellRequest`](crate::shell::ShellRequest); see [`crate::shell`].
 pub const SHELL: &str = "shell";
+/// The jobs of a map for one worker. [`OpenLane`](crate::map::OpenLane); see [`crate::map`]. From level 14.
+pub const LANE: &str = "lane";
 /// A TCP connection to a service. [`Connect`](crate::service::Connect); see [`crate::service`].
 pub const SERVICE: &str = "service";
 

@@ -12,6 +12,10 @@ use crate::Runtime;
 use crate::file::FileContent;
 use crate::{Digest, Failure, RequestId, TaskId};
 use serde::{Deserialize, Serialize};
+use std::num::NonZeroU16;
+
+/// The limit of the body of a request that names its workers. A [map](crate::map) has none.
+pub const MAX_BODY_BYTES: usize = 1024 * 1024;
 
 /// The smallest part size that a caller may request. No single item of a handler's output is larger.
 pub const MIN_PART_BYTES: usize = 4 * 1024;
@@ -136,8 +140,17 @@ pub struct AppRequest {
     /// The revision at which an app of this name was last removed, or 0. Older app data is not reused.
     #[serde(default, skip_serializing_if = "crate::data::is_default")]
     pub app_removed: u64,
+    /// See [`RequestEntry::slots`](crate::app::RequestEntry::slots).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slots: Option<NonZeroU16>,
+    /// Only a task of this flow gets the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flow: Option<String>,
     /// The task that must handle the request; `None` for any task of the app.
     pub task: Option<TaskId>,
+    /// Only a task that holds this partition gets the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partition: Option<u32>,
     /// The request body, which is passed to the app unchanged.
     #[serde(with = "serde_bytes")]
     pub body: Vec<u8>,

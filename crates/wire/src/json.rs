@@ -2,7 +2,7 @@
 //! `4.20` into `4.2`.
 
 use serde::{Serialize, Serializer};
-use serde_json::value::RawValue;
+use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Map, Value};
 use std::collections::HashMap;
 
@@ -55,6 +55,12 @@ fn serialize_object<S: Serializer>(
 ) -> Result<S::Ok, S::Error> {
     let texts: HashMap<String, &RawValue> = serde_json::from_str(text.get()).map_err(serde::ser::Error::custom)?;
     serializer.collect_map(fields.iter().filter_map(|(key, value)| Some((key, JsonNode(value, texts.get(key)?)))))
+}
+
+/// Embeds bytes in a JSON document: valid JSON as it is, and other text as a string. Returns `None` for binary data.
+pub fn embed(bytes: &[u8]) -> Option<Box<RawValue>> {
+    let text = str::from_utf8(bytes).ok()?;
+    ExactJson::parse(bytes).and_then(|json| to_raw_value(&json)).or_else(|_| to_raw_value(text)).ok()
 }
 
 #[cfg(test)]

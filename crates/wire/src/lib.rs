@@ -34,6 +34,7 @@ pub mod lease;
 pub mod level;
 pub mod log;
 pub mod maintenance;
+pub mod map;
 pub mod note;
 pub mod outbox;
 pub mod peer;

@@ -422,6 +422,8 @@ impl_flat_serde! {
         own {
             #[serde(default, skip_serializing_if = "Option::is_none")]
             site_digest: Option<String>,
+            #[serde(default, skip_serializing_if = "is_default")]
+            restarts: u32,
             #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "deserialize_labels")]
             labels: Option<crate::Labels>,
         }

@@ -284,6 +284,8 @@ pub struct TaskSpec {
     pub long_running: bool,
     /// Whether they did so until one of them has finished, which was a long job, or a server that died.
     pub was_long_running: bool,
+    /// Counts the instance's rolling restarts. Another number replaces the process, and the containers of a project.
+    pub restarts: u32,
     /// With `site_dir`: identifies this worker's site directory and its files, which the watch digest omits.
     pub site_digest: Option<String>,
     /// The labels that the templates see, if they read any. Without them, the worker uses its own current ones.
@@ -314,6 +316,7 @@ impl TaskSpec {
             topic: None,
             long_running: false,
             was_long_running: false,
+            restarts: 0,
             site_digest: None,
             labels: None,
         }
@@ -344,6 +347,7 @@ impl TaskSpec {
             topic,
             long_running: _,
             was_long_running: _,
+            restarts,
             site_digest,
             labels: _,
         } = self;
@@ -353,6 +357,7 @@ impl TaskSpec {
         has_same_files
             && (instance, app, flow, runtime) == (&other.instance, &other.app, &other.flow, &other.runtime)
             && (settings, args, exclusive, topic) == (&other.settings, &other.args, &other.exclusive, &other.topic)
+            && *restarts == other.restarts
             && secrets.keys().eq(other.secrets.keys())
     }
 
@@ -382,6 +387,8 @@ impl TaskSpec {
             topic,
             long_running: _,
             was_long_running: _,
+            // A restart is refused while an older worker has a task, and a new task needs none.
+            restarts: _,
             // It comes only with `site_dir`.
             site_digest: _,
             // Older workers are sent none.

@@ -267,6 +267,7 @@ fn worker_message_fields_are_documented() {
     };
     let spec = TaskSpec {
         settings,
+        restarts: 1,
         task: TaskId(String::new()),
         revision: 1,
         instance: String::new(),

@@ -1,51 +1,35 @@
 //! Writes a key, reports readiness, and handles requests until it is stopped.
 
+use longshore_api::{Client, kv, socket};
 use serde_json::Value;
-use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
+use std::env;
 use std::time::Duration;
-use std::{env, thread};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-fn main() -> Result<()> {
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    // A poll for requests may take 30 s.
+    let client = Client::unix(env::var("LONGSHORE_SOCKET")?).with_timeout(Duration::from_secs(60));
     let node = env::var("LONGSHORE_NODE")?;
     let args: Value = serde_json::from_str(&env::var("LONGSHORE_ARGS")?)?;
     let greeting = args["greeting"].as_str().ok_or("the argument 'greeting' must be a string")?;
-    while let Err(error) = serve(&node, greeting) {
+    while let Err(error) = serve(&client, &node, greeting).await {
         // A task keeps running while its worker restarts or is disconnected from the cluster.
         eprintln!("trying again: {error}");
-        thread::sleep(Duration::from_secs(1));
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
     Ok(())
 }
 
-fn serve(node: &str, greeting: &str) -> Result<()> {
-    call("PUT", &format!("/v1/kv/greetings/{node}"), greeting)?;
-    call("POST", "/v1/ready", "")?;
+async fn serve(client: &Client, node: &str, greeting: &str) -> Result<()> {
+    client.call(kv::PUT, [&format!("greetings/{node}")]).bytes(greeting.to_owned()).await?;
+    client.call(socket::READY, []).send().await?;
     println!("{greeting} from {node}");
     loop {
-        // The body is empty if no request arrives within 30 s.
-        let text = call("GET", "/v1/requests", "")?;
-        if !text.is_empty() {
-            let request: Value = serde_json::from_str(&text)?;
-            let [id, name] = ["id", "body"].map(|field| request[field].as_str().unwrap_or_default());
-            call("POST", &format!("/v1/requests/{id}/reply"), &format!("{greeting} {name}, this is {node}"))?;
+        if let Some(request) = client.call(socket::NEXT_REQUEST, []).await? {
+            let reply = format!("{greeting} {}, this is {node}", request.body.unwrap_or_default());
+            client.call(socket::REPLY, [&request.id]).bytes(reply).send().await?;
         }
-    }
-}
-
-/// Sends one request over the task's app socket. With HTTP/1.0, everything after the headers is the response body.
-fn call(method: &str, path: &str, body: &str) -> Result<String> {
-    let mut socket = UnixStream::connect(env::var("LONGSHORE_SOCKET")?)?;
-    socket.set_read_timeout(Some(Duration::from_secs(60)))?;
-    let request = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    socket.write_all(request.as_bytes())?;
-    let mut response = String::new();
-    socket.read_to_string(&mut response)?;
-    let (head, body) = response.split_once("\r\n\r\n").ok_or("incomplete HTTP response from the worker")?;
-    match head.split(' ').nth(1) {
-        Some("200" | "204") => Ok(body.to_owned()),
-        _ => Err(format!("{method} {path}: {body}").into()),
     }
 }

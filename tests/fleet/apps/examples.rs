@@ -12,7 +12,7 @@ fn every_template_works_and_its_removal_frees_the_space() {
     // Building this workspace has already downloaded all dependencies of the Rust template.
     let cargo = cluster.dir.path().join(".cargo");
     std::fs::create_dir(&cargo).unwrap();
-    std::fs::write(cargo.join("config.toml"), "net.offline = true\n").unwrap();
+    std::fs::write(cargo.join("config.toml"), "net.offline = true\nprofile.release.opt-level = 0\n").unwrap();
     for template in ["shell", "python", "rust"] {
         let dir = cluster.dir.path().join(format!("My {template}"));
         let app = format!("my-{template}");

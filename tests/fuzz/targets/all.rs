@@ -10,6 +10,7 @@ pub(crate) mod dns;
 pub(crate) mod docker_output;
 pub(crate) mod dotenv;
 pub(crate) mod elf;
+pub(crate) mod map_frames;
 pub(crate) mod messages;
 pub(crate) mod middle;
 pub(crate) mod migration;
@@ -37,6 +38,7 @@ pub(crate) const ALL: &[Target] = &[
     ("dns", dns::run),
     ("dotenv", dotenv::run),
     ("docker_output", docker_output::run),
+    ("map_frames", map_frames::run),
     ("elf", elf::run),
     ("messages", messages::run),
     ("middle", middle::run),

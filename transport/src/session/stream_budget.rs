@@ -47,7 +47,7 @@ pub(super) enum Purpose {
 
 impl Purpose {
     pub(super) fn of(class: &str) -> Self {
-        if [class::FORWARD, class::FILE_READ, class::DATA_READ, class::SERVICE].contains(&class) {
+        if [class::FORWARD, class::FILE_READ, class::DATA_READ, class::SERVICE, class::LANE].contains(&class) {
             Self::Connection
         } else {
             Self::Internal

@@ -182,7 +182,7 @@ impl SessionHandler for ControlSessionHandler {
                 Ok(request) => dispatcher.providers.spawn_stream(request, session, stream, &dispatcher.background),
                 Err(error) => stream.reset(decode_failure(error)),
             },
-            class::FORWARD | class::FILE_READ | class::DATA_READ | class::SHELL => {
+            class::FORWARD | class::FILE_READ | class::DATA_READ | class::SHELL | class::LANE => {
                 self.dispatcher.handlers.handle_stream(session, head.class, &body, stream)
             }
             _ => RejectAll.open(session, head, body, stream),

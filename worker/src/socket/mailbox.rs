@@ -1,5 +1,4 @@
-//! Queues requests for the running tasks of an app, and provides the routes through which tasks receive and reply to
-//! them.
+//! Queues requests for the running tasks of an app.
 //!
 //! ```text
 //! request ─▶ queue ─▶ GET /v1/requests ─▶ task ─▶ POST /v1/requests/ID/reply ─▶ response
@@ -7,21 +6,22 @@
 //!
 //! A task that is being replaced receives no more requests. They stay queued for its successor.
 
-use super::AppState;
-use axum::extract::State;
+mod routes;
+
+pub(super) use routes::routes;
+
 use bytes::Bytes;
-use longshore_api::kv::Encoding;
-use longshore_api::socket::{self, IncomingRequest, ReplyQuery};
-use longshore_api::{Json, Raw};
-use longshore_http::{Input, Problem, Reply, Routes};
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use longshore_wire::job::AppRequest;
-use longshore_wire::{Code, Failure, Outcome, RequestId, TaskId};
+use longshore_wire::task::TaskSpec;
+use longshore_wire::{Code, Failure, RequestId, TaskId};
 use std::collections::{BTreeMap, VecDeque};
-use std::pin::pin;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::sync::{CancellationToken, DropGuard};
 use ulid::Ulid;
 
 /// A task's long poll returns an empty response after this time, and the task polls again.
@@ -36,9 +36,26 @@ const TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
 /// The maximum number of queued and in-progress requests of one app. This is half of the worker's job capacity, so that
 /// a paused app cannot starve the others.
 const MAX_REQUESTS_PER_APP: usize = 256;
-/// The maximum total size of the bodies of one app's queued and in-progress requests.
+/// The maximum total size of the bodies of one app's queued requests.
 const MAX_BODY_BYTES_PER_APP: usize = 8 * 1024 * 1024;
-const MAX_REPLY_BYTES: usize = 1024 * 1024;
+/// The chunks of a reply that wait for its caller.
+const REPLY_QUEUE_CAPACITY: usize = 2;
+
+/// A chunk of a reply, its end, or the task's error.
+type ReplyChunk = Result<Option<Bytes>, Failure>;
+
+/// The body of a request.
+pub(crate) struct RequestBody {
+    pub(crate) first: Bytes,
+    /// The further chunks of a long body. An error means that the request was cancelled.
+    pub(crate) rest: Option<BoxStream<'static, io::Result<Bytes>>>,
+}
+
+impl RequestBody {
+    pub(crate) fn into_stream(self) -> BoxStream<'static, io::Result<Bytes>> {
+        stream::iter([Ok(self.first)]).chain(stream::iter(self.rest).flatten()).boxed()
+    }
+}
 
 /// The request queue for all tasks on this worker. Cheap to clone.
 #[derive(Clone)]
@@ -62,6 +79,8 @@ struct Inner {
     state: Mutex<MailboxState>,
     /// Wakes the tasks' long polls when a request is queued, or when a task starts or stops accepting requests.
     poll_wakeup: Notify,
+    /// Wakes the lanes that wait for a poll.
+    lane_wakeup: Notify,
     /// Notified when a task may have finished draining.
     supervisor_wakeup: Arc<Notify>,
 }
@@ -76,6 +95,10 @@ struct MailboxState {
 /// A task that is registered to receive its app's requests.
 struct Recipient {
     app: String,
+    flow: String,
+    partitions: Vec<u32>,
+    /// The number of its polls that are waiting.
+    polls: usize,
     /// Whether the task currently accepts requests.
     intake: IntakeState,
     /// When the task's `IntakeState`, which says whether it accepts requests, last changed.
@@ -87,10 +110,15 @@ struct Recipient {
 /// A request to an app that is queued or being handled by a task.
 struct PendingRequest {
     id: RequestId,
-    request: AppRequest,
+    request: Arc<AppRequest>,
+    /// Set until the task has taken it.
+    body: Option<RequestBody>,
     /// The task that is handling the request. `None` while the request is queued.
     dispatched_to: Option<TaskId>,
-    reply_sender: oneshot::Sender<Result<Bytes, Failure>>,
+    /// Set until the task starts to reply.
+    reply: Option<mpsc::Sender<ReplyChunk>>,
+    /// Tells the task when the caller no longer waits.
+    ended: DropGuard,
 }
 
 /// Registers a task as a recipient of requests until it is dropped.
@@ -100,12 +128,17 @@ pub(crate) struct MailboxRegistration {
 }
 
 impl MailboxRegistration {
-    /// Sets the task's app, and whether the task currently accepts requests.
-    pub(crate) fn set_intake(&self, app: &str, intake: IntakeState) {
+    /// Sets which requests the task gets, and whether it currently accepts any. `partitions` are those that its
+    /// process knows of.
+    pub(crate) fn set_intake(&self, spec: &TaskSpec, partitions: &BTreeMap<u32, u64>, intake: IntakeState) {
         let mut state = self.mailbox.state();
         let Some(recipient) = state.tasks.get_mut(&self.task) else { return };
-        if recipient.intake != intake || recipient.app != app {
-            recipient.app = app.to_owned();
+        let is_same_task = (&recipient.app, &recipient.flow) == (&spec.app, &spec.flow)
+            && recipient.partitions.iter().eq(partitions.keys());
+        if recipient.intake != intake || !is_same_task {
+            recipient.app.clone_from(&spec.app);
+            recipient.flow.clone_from(&spec.flow);
+            recipient.partitions = partitions.keys().copied().collect();
             recipient.intake = intake;
             recipient.intake_changed_at = Instant::now();
             self.mailbox.0.poll_wakeup.notify_waiters();
@@ -131,18 +164,50 @@ impl Drop for MailboxRegistration {
     }
 }
 
-/// Removes a request from the queue when its caller stops waiting.
-struct RemoveOnDrop<'a>(&'a Mailbox, RequestId);
+/// The reply to a request that a task has received. Dropping it cancels the request.
+pub(crate) struct PendingReply<'a> {
+    mailbox: &'a Mailbox,
+    id: RequestId,
+    chunks: mpsc::Receiver<ReplyChunk>,
+    first: Option<ReplyChunk>,
+}
 
-impl Drop for RemoveOnDrop<'_> {
+impl PendingReply<'_> {
+    /// Returns the next chunk, or `None` at the end.
+    pub(crate) async fn next_chunk(&mut self) -> ReplyChunk {
+        if let Some(first) = self.first.take() {
+            return first;
+        }
+        let message = "the task that received the request exited without replying";
+        self.chunks.recv().await.unwrap_or_else(|| Err(Failure::unknown(Code::Unavailable, message)))
+    }
+}
+
+impl Drop for PendingReply<'_> {
     fn drop(&mut self) {
-        self.0.remove(&mut self.0.state(), |pending| pending.id == self.1);
+        self.mailbox.remove(self.id);
+    }
+}
+
+/// Counts a task's poll as waiting until it is dropped.
+struct WaitingPoll<'a>(&'a Mailbox, &'a TaskId);
+
+impl Drop for WaitingPoll<'_> {
+    fn drop(&mut self) {
+        if let Some(recipient) = self.0.state().tasks.get_mut(self.1) {
+            recipient.polls = recipient.polls.saturating_sub(1);
+        }
     }
 }
 
 impl Mailbox {
     pub(super) fn new(supervisor_wakeup: Arc<Notify>) -> Self {
-        Self(Arc::new(Inner { state: Mutex::default(), poll_wakeup: Notify::new(), supervisor_wakeup }))
+        Self(Arc::new(Inner {
+            state: Mutex::default(),
+            poll_wakeup: Notify::new(),
+            lane_wakeup: Notify::new(),
+            supervisor_wakeup,
+        }))
     }
 
     fn state(&self) -> MutexGuard<'_, MailboxState> {
@@ -153,6 +218,9 @@ impl Mailbox {
     pub(crate) fn register(&self, task: &TaskId) -> MailboxRegistration {
         let recipient = Recipient {
             app: String::new(),
+            flow: String::new(),
+            partitions: Vec::new(),
+            polls: 0,
             intake: IntakeState::Closed,
             intake_changed_at: Instant::now(),
             has_polled: false,
@@ -161,70 +229,129 @@ impl Mailbox {
         MailboxRegistration { mailbox: self.clone(), task: task.clone() }
     }
 
-    /// Queues a request, which a task must receive within `dispatch_timeout`, and waits for the reply.
+    /// Queues a request, and waits until a task has received it, which must be within `dispatch_timeout`.
     ///
     /// # Errors
-    /// [`Code::NotFound`] if no task can receive it, [`Code::Timeout`] if none did in time, or the task's own error.
-    pub(crate) async fn send_request(&self, request: AppRequest, dispatch_timeout: Duration) -> Result<Bytes, Failure> {
+    /// [`Code::NotFound`] if no task can receive it, or [`Code::Timeout`] if none did in time.
+    pub(crate) async fn send_request(
+        &self,
+        request: &Arc<AppRequest>,
+        body: RequestBody,
+        dispatch_timeout: Duration,
+    ) -> Result<PendingReply<'_>, Failure> {
         let id = RequestId::from(Ulid::generate());
-        let started_at = Instant::now();
-        let (reply_sender, mut reply_receiver) = oneshot::channel();
-        self.state().add(PendingRequest { id, request, dispatched_to: None, reply_sender })?;
-        let _remove_on_drop = RemoveOnDrop(self, id);
+        let deadline = Instant::now() + dispatch_timeout - TIMEOUT_MARGIN.min(dispatch_timeout / 10);
+        let (sender, chunks) = mpsc::channel(REPLY_QUEUE_CAPACITY);
+        let (request, ended) = (Arc::clone(request), CancellationToken::new().drop_guard());
+        self.state().add(PendingRequest {
+            id,
+            request,
+            body: Some(body),
+            dispatched_to: None,
+            reply: Some(sender),
+            ended,
+        })?;
+        let mut reply = PendingReply { mailbox: self, id, chunks, first: None };
         self.0.poll_wakeup.notify_waiters();
         loop {
-            let remaining =
-                (dispatch_timeout - TIMEOUT_MARGIN.min(dispatch_timeout / 10)).saturating_sub(started_at.elapsed());
-            self.state().fail_if_no_receiver(id, remaining)?;
-            let wait = if remaining.is_zero() { LONG_POLL_TIMEOUT } else { remaining.min(RECHECK_INTERVAL) };
-            if let Ok(reply) = timeout(wait, &mut reply_receiver).await {
-                let message = "the task that received the request exited without replying";
-                return reply.unwrap_or_else(|_| Err(Failure::unknown(Code::Unavailable, message)));
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if !self.state().check_queued(id, remaining)? {
+                return Ok(reply);
+            }
+            if let Ok(first) = timeout(remaining.min(RECHECK_INTERVAL), reply.next_chunk()).await {
+                reply.first = Some(first);
+                return Ok(reply);
             }
         }
     }
 
-    /// Waits for a task's next request. A task that is being stopped waits only briefly, so that it can exit.
-    async fn next_request(&self, task: &TaskId) -> Option<(RequestId, AppRequest)> {
+    /// The number of waiting polls that would receive this request at once.
+    pub(crate) fn free_polls(&self, request: &AppRequest) -> usize {
+        let state = self.state();
+        if state.of_app(&request.app).count() >= MAX_REQUESTS_PER_APP {
+            return 0;
+        }
+        let recipients = state.tasks.iter().filter(|(task, it)| it.gets(task, request) && state.is_accepting(task));
+        let free = |(task, recipient): (&TaskId, &Recipient)| {
+            let queued =
+                state.requests.iter().filter(|it| it.dispatched_to.is_none() && recipient.gets(task, &it.request));
+            recipient.polls.saturating_sub(queued.count())
+        };
+        recipients.map(free).sum()
+    }
+
+    /// Waits until a task would receive this request at once.
+    pub(crate) async fn wait_for_poll(&self, request: &AppRequest) {
+        self.wait_until(|| self.free_polls(request) > 0).await;
+    }
+
+    /// Waits until a task for this request has polled at least once.
+    pub(crate) async fn wait_for_recipient(&self, request: &AppRequest) {
+        self.wait_until(|| self.state().tasks.iter().any(|(task, it)| it.has_polled && it.gets(task, request))).await;
+    }
+
+    async fn wait_until(&self, holds: impl Fn() -> bool) {
+        loop {
+            let wakeup = self.0.lane_wakeup.notified();
+            if holds() {
+                return;
+            }
+            wakeup.await;
+        }
+    }
+
+    /// Waits for a task's next request, and returns its id, name and body. A task that is being stopped waits only
+    /// briefly, so that it can exit.
+    async fn next_request(&self, task: &TaskId) -> Option<(RequestId, String, RequestBody)> {
         let started_at = Instant::now();
         loop {
-            let mut wakeup = pin!(self.0.poll_wakeup.notified());
-            wakeup.as_mut().enable();
-            if let Some(next) = self.state().dispatch_next(task) {
-                return Some(next);
-            }
-            let poll_timeout = if self.state().is_accepting(task) { LONG_POLL_TIMEOUT } else { RECHECK_INTERVAL };
+            let wakeup = self.0.poll_wakeup.notified();
+            let poll_timeout = {
+                let mut state = self.state();
+                if let Some(next) = state.dispatch_next(task) {
+                    return Some(next);
+                }
+                if let Some(recipient) = state.tasks.get_mut(task) {
+                    recipient.polls += 1;
+                }
+                if state.is_accepting(task) { LONG_POLL_TIMEOUT } else { RECHECK_INTERVAL }
+            };
+            let _waiting = WaitingPoll(self, task);
+            self.0.lane_wakeup.notify_waiters();
             timeout_at(started_at + poll_timeout, wakeup).await.ok()?;
         }
     }
 
-    /// Removes and returns the first request that matches `predicate`. Wakes the supervisor if that completes a task's
-    /// drain.
-    fn remove(&self, state: &mut MailboxState, predicate: impl Fn(&PendingRequest) -> bool) -> Option<PendingRequest> {
-        let pending = state.requests.remove(state.requests.iter().position(predicate)?)?;
-        if pending.dispatched_to.as_ref().is_some_and(|task| state.is_drained(task)) {
+    /// Removes a request. Wakes the supervisor if that completes a task's drain.
+    fn remove(&self, id: RequestId) {
+        let mut state = self.state();
+        let position = state.requests.iter().position(|pending| pending.id == id);
+        let task = position.and_then(|position| state.requests.remove(position)?.dispatched_to);
+        if task.is_some_and(|task| state.is_drained(&task)) {
             self.0.supervisor_wakeup.notify_one();
         }
-        Some(pending)
+        self.0.lane_wakeup.notify_waiters();
     }
 
-    /// Passes a task's reply to the waiting caller. Fails unless the request was dispatched to that task.
-    fn send_reply(&self, id: RequestId, task: &TaskId, reply: Result<Bytes, Failure>) -> Result<(), Failure> {
-        let predicate = |pending: &PendingRequest| pending.id == id && pending.dispatched_to.as_ref() == Some(task);
-        let Some(pending) = self.remove(&mut self.state(), predicate) else {
-            let message = "request not found for this task; its caller is no longer waiting for a reply";
-            return Err(Failure::new(Code::NotFound, message));
-        };
-        // The caller may have just disconnected.
-        let _ = pending.reply_sender.send(reply);
-        Ok(())
+    /// Gives access to a request, if it was dispatched to this task and its caller still waits.
+    fn with_request<T>(
+        &self,
+        id: RequestId,
+        task: &TaskId,
+        access: impl FnOnce(&mut PendingRequest) -> T,
+    ) -> Option<T> {
+        let mut state = self.state();
+        state.requests.iter_mut().find(|it| it.id == id && it.dispatched_to.as_ref() == Some(task)).map(access)
     }
 }
 
-impl PendingRequest {
-    /// Whether this request is addressed to the task, or to any task of the task's app.
-    fn is_for(&self, task: &TaskId, recipient: &Recipient) -> bool {
-        self.request.app == recipient.app && self.request.task.as_ref().is_none_or(|target| target == task)
+impl Recipient {
+    /// Whether a request is addressed to this task.
+    fn gets(&self, task: &TaskId, request: &AppRequest) -> bool {
+        request.app == self.app
+            && request.flow.as_ref().is_none_or(|flow| *flow == self.flow)
+            && request.task.as_ref().is_none_or(|target| target == task)
+            && request.partition.is_none_or(|partition| self.partitions.contains(&partition))
     }
 }
 
@@ -240,15 +367,21 @@ impl MailboxState {
         !self.is_accepting(task) && self.requests.iter().all(|pending| pending.dispatched_to.as_ref() != Some(task))
     }
 
-    /// Removes and fails an undispatched request if no task can receive it in the remaining time.
-    fn fail_if_no_receiver(&mut self, id: RequestId, remaining: Duration) -> Result<(), Failure> {
+    fn of_app(&self, app: &str) -> impl Iterator<Item = &PendingRequest> {
+        self.requests.iter().filter(move |pending| pending.request.app == app)
+    }
+
+    /// Returns whether a request is still queued. Removes and fails it if no task can receive it in the remaining time.
+    fn check_queued(&mut self, id: RequestId, remaining: Duration) -> Result<bool, Failure> {
         let undispatched = self.requests.iter().find(|pending| pending.id == id && pending.dispatched_to.is_none());
-        let Some(pending) = undispatched else { return Ok(()) };
-        let AppRequest { app, task, name, .. } = &pending.request;
+        let Some(pending) = undispatched else { return Ok(false) };
+        let AppRequest { app, task, name, .. } = &*pending.request;
         let mut recipients = self
             .tasks
             .iter()
-            .filter(|(task, recipient)| recipient.intake != IntakeState::Closed && pending.is_for(task, recipient))
+            .filter(|(task, recipient)| {
+                recipient.intake != IntakeState::Closed && recipient.gets(task, &pending.request)
+            })
             .peekable();
         let may_poll = |recipient: &Recipient| {
             recipient.has_polled
@@ -274,7 +407,7 @@ impl MailboxState {
             );
             Failure::new(Code::Timeout, message)
         } else {
-            return Ok(());
+            return Ok(true);
         };
         self.requests.retain(|pending| pending.id != id);
         Err(failure)
@@ -282,9 +415,10 @@ impl MailboxState {
 
     /// Queues a request, unless its app has reached the limit for the number or size of pending requests.
     fn add(&mut self, pending: PendingRequest) -> Result<(), Failure> {
-        let same_app = || self.requests.iter().filter(|other| other.request.app == pending.request.app);
-        let bytes: usize = same_app().map(|other| other.request.body.len()).sum();
-        if same_app().count() >= MAX_REQUESTS_PER_APP || bytes + pending.request.body.len() > MAX_BODY_BYTES_PER_APP {
+        let same_app = || self.of_app(&pending.request.app);
+        let bodies = same_app().chain([&pending]).filter(|it| it.dispatched_to.is_none()).flat_map(|it| &it.body);
+        let bytes: usize = bodies.map(|body| body.first.len()).sum();
+        if same_app().count() >= MAX_REQUESTS_PER_APP || bytes > MAX_BODY_BYTES_PER_APP {
             return Err(Failure::new(
                 Code::Busy,
                 "too many requests are queued for this app on this worker; try again later",
@@ -295,7 +429,7 @@ impl MailboxState {
     }
 
     /// Assigns the oldest matching queued request to a task, if the task accepts requests.
-    fn dispatch_next(&mut self, task: &TaskId) -> Option<(RequestId, AppRequest)> {
+    fn dispatch_next(&mut self, task: &TaskId) -> Option<(RequestId, String, RequestBody)> {
         self.tasks.get_mut(task)?.has_polled = true;
         if !self.is_accepting(task) {
             return None;
@@ -304,129 +438,11 @@ impl MailboxState {
         let pending = self
             .requests
             .iter_mut()
-            .find(|pending| pending.dispatched_to.is_none() && pending.is_for(task, recipient))?;
+            .find(|pending| pending.dispatched_to.is_none() && recipient.gets(task, &pending.request))?;
         pending.dispatched_to = Some(task.clone());
-        Some((pending.id, pending.request.clone()))
+        Some((pending.id, pending.request.name.clone(), pending.body.take()?))
     }
-}
-
-/// Adds the request routes to a task's socket.
-pub(super) fn routes(routes: Routes<AppState>) -> Routes<AppState> {
-    routes.add(socket::NEXT_REQUEST, poll_request).add_limited(socket::REPLY, MAX_REPLY_BYTES, post_reply)
-}
-
-/// Handles a task's long poll for its next request.
-async fn poll_request(
-    State(app): State<AppState>,
-    _: Input<0>,
-) -> Result<Reply<Json<Option<IncomingRequest>>>, Problem> {
-    // A connection left over from a finished run must not receive requests meant for its successor.
-    let next = tokio::select! {
-        biased;
-        () = app.stop.cancelled() => None,
-        next = app.mailbox.next_request(&app.spec.task) => next,
-    };
-    let Some((id, request)) = next else { return Ok(Reply::none()) };
-    let (body, body_base64) = match Encoding::encode(request.body) {
-        (text, Encoding::Utf8) => (Some(text), None),
-        (text, Encoding::Base64) => (None, Some(text)),
-    };
-    Ok(Reply::json(&Some(IncomingRequest { id: id.to_string(), name: request.name, body, body_base64 })))
-}
-
-/// Handles a task's reply to a request that it has received.
-async fn post_reply(State(app): State<AppState>, input: Input<1, ReplyQuery, Bytes>) -> Result<Reply<Raw>, Problem> {
-    let Input { path: [id], query: ReplyQuery { failed }, body, .. } = input;
-    let id = id.parse().map_err(|error| Problem::invalid(format!("invalid request id: {error}")))?;
-    let reply = if failed {
-        let message = String::from_utf8_lossy(&body).into_owned();
-        Err(Failure { code: Code::Internal, message, outcome: Outcome::Done })
-    } else {
-        Ok(body)
-    };
-    app.mailbox.send_reply(id, &app.spec.task, reply)?;
-    Ok(Reply::stream(()))
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use longshore_wire::Digest;
-
-    /// Builds a request to app `a`, addressed to the given task, or to any task if `None`.
-    fn request(task: Option<&str>) -> AppRequest {
-        AppRequest {
-            size: None,
-            declared: false,
-            app_removed: 0,
-            app: "a".into(),
-            version: 1,
-            digest: Digest([0; 32]),
-            runtime: "exec".into(),
-            name: "state".into(),
-            entry: Vec::new(),
-            task: task.map(|task| TaskId(task.into())),
-            body: b"request body".to_vec(),
-        }
-    }
-
-    /// Registers a task that is ready to receive requests.
-    fn register_ready(mailbox: &Mailbox, task: &str) -> MailboxRegistration {
-        let registration = mailbox.register(&TaskId(task.into()));
-        registration.set_intake(&task[..1], IntakeState::Ready);
-        registration
-    }
-
-    #[tokio::test]
-    async fn request_reaches_only_the_addressed_task_and_only_it_can_reply() {
-        let mailbox = Mailbox::new(Arc::default());
-        let [one, two, _other] = ["a-1", "a-2", "b-1"].map(|task| register_ready(&mailbox, task));
-        let task_side = async {
-            assert!(timeout(Duration::from_millis(20), mailbox.next_request(&one.task)).await.is_err());
-            let (id, received) = mailbox.next_request(&two.task).await.unwrap();
-            assert_eq!(received.body, b"request body");
-            assert!(mailbox.send_reply(id, &one.task, Ok(Bytes::new())).is_err());
-            mailbox.send_reply(id, &two.task, Ok("reply".into())).unwrap();
-        };
-        let (reply, ()) = tokio::join!(mailbox.send_request(request(Some("a-2")), LONG_POLL_TIMEOUT), task_side);
-        assert_eq!(reply.unwrap(), "reply");
-    }
-
-    #[tokio::test]
-    async fn request_waits_for_the_next_run_and_fails_if_it_exits_without_replying() {
-        let mailbox = Mailbox::new(Arc::default());
-        let registration = register_ready(&mailbox, "a-1");
-        let task_side = async {
-            let (id, _) = mailbox.next_request(&registration.task).await.unwrap();
-            registration.set_intake("a", IntakeState::Deferred);
-            assert!(mailbox.next_request(&registration.task).await.is_none() && !registration.is_drained());
-            mailbox.send_reply(id, &registration.task, Ok("old".into())).unwrap();
-            assert!(registration.is_drained());
-            registration.fail_in_flight();
-            registration.set_intake("a", IntakeState::Starting);
-            mailbox.next_request(&registration.task).await.unwrap();
-            registration.fail_in_flight();
-        };
-        let (first, second, ()) = tokio::join!(
-            mailbox.send_request(request(None), LONG_POLL_TIMEOUT),
-            mailbox.send_request(request(None), LONG_POLL_TIMEOUT),
-            task_side
-        );
-        assert_eq!(first.unwrap(), "old");
-        assert_eq!(second.unwrap_err().outcome, Outcome::Unknown);
-        assert!(mailbox.state().requests.is_empty());
-    }
-
-    #[tokio::test]
-    async fn undispatched_request_is_reported_as_not_done() {
-        let mailbox = Mailbox::new(Arc::default());
-        let failure =
-            async |limit| mailbox.send_request(request(None), limit).await.map_err(|error| (error.code, error.outcome));
-        assert_eq!(failure(LONG_POLL_TIMEOUT).await, Err((Code::NotFound, Outcome::NotDone)));
-        let registration = register_ready(&mailbox, "a-1");
-        mailbox.state().tasks.get_mut(&registration.task).unwrap().intake_changed_at -= FIRST_POLL_TIMEOUT;
-        assert_eq!(failure(LONG_POLL_TIMEOUT).await, Err((Code::NotFound, Outcome::NotDone)));
-        registration.set_intake("a", IntakeState::Deferred);
-        assert_eq!(failure(TIMEOUT_MARGIN).await, Err((Code::Timeout, Outcome::NotDone)));
-    }
-}
+mod tests;

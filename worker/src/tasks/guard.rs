@@ -18,12 +18,14 @@ mod launch;
 mod output;
 mod process;
 mod renderer;
+mod request_launcher;
 pub(super) mod shell;
 mod tar_job;
 
 pub(super) use cleaner::is_cleaner;
 pub(crate) use exec::{ExecGuard, ExecPlan};
 pub(super) use renderer::RenderJob;
+pub(crate) use request_launcher::{Pipes, RequestLauncher};
 pub(super) use tar_job::TarJob;
 
 use crate::tasks::process::Process;
@@ -59,6 +61,8 @@ const TASK_SHELL_SUBCOMMAND: &str = "guard-task-shell";
 const HANGUP_SUBCOMMAND: &str = "guard-hangup";
 /// The hidden subcommand that renders a task's templates.
 const RENDER_SUBCOMMAND: &str = "guard-render";
+/// The hidden subcommand that starts request processes.
+const REQUEST_SUBCOMMAND: &str = "guard-request";
 /// The hidden subcommand that packs or unpacks a data directory.
 const TAR_SUBCOMMAND: &str = "guard-tar";
 /// The hidden subcommand that the cleaner of a project of release 0.6.0 runs.
@@ -169,6 +173,7 @@ pub fn run_guard(mut arguments: impl Iterator<Item = OsString>) -> Option<ExitCo
         TASK_SHELL_SUBCOMMAND => return Some(shell::run_in_task(path.as_ref(), arguments)),
         HANGUP_SUBCOMMAND => hangup::run(path.to_str()?),
         RENDER_SUBCOMMAND => renderer::serve(),
+        REQUEST_SUBCOMMAND => request_launcher::serve(),
         TAR_SUBCOMMAND => tar_job::serve(),
         LAUNCH_SUBCOMMAND => launch::run(path.as_ref()),
         REMOVE_CONTAINER_SUBCOMMAND => remove_container(path.to_str()?, arguments.next()?.to_str()?),

@@ -24,6 +24,8 @@ mod usage;
 
 pub use export::Export;
 
+pub(crate) use request::ActiveLauncher;
+
 use crate::background::Background;
 use crate::budget::Kind;
 use crate::clock::ClusterClock;

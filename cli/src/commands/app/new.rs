@@ -1,5 +1,7 @@
 //! `longshore app new`: creates an app from one of the built-in examples.
 
+mod library;
+
 use crate::args::app::{New, Template};
 use crate::error::{CliError, Exit};
 use crate::output::{self, Format};
@@ -56,12 +58,16 @@ pub(super) fn new(args: &New, format: Format) -> anyhow::Result<()> {
             CliError::new(Exit::Conflict, format!("{dir} is not empty; choose a new or empty directory")).into()
         );
     }
-    for (file, text) in example.files {
+    let (in_repository, in_app) = library::EXAMPLE_PATH;
+    let adapt = |text: &str| text.replace(example.name, &app).replace(in_repository, in_app);
+    let own = example.files.iter().map(|(file, text)| ((*file).to_owned(), adapt(text)));
+    let vendored = if matches!(args.template, Template::Rust) { library::files()? } else { Vec::new() };
+    let mut files: Vec<&str> = example.files.iter().map(|(file, _)| *file).collect();
+    files.extend((!vendored.is_empty()).then_some(in_app));
+    for (file, text) in own.chain(vendored) {
         let path = args.dir.join(file);
-        write_new_file(&path, &text.replace(example.name, &app))
-            .with_context(|| format!("cannot write {}", path.display()))?;
+        write_new_file(&path, &text).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    let files: Vec<&str> = example.files.iter().map(|(file, _)| *file).collect();
     if format == Format::Json {
         return output::json(&NewAppOutput { app, dir: dir.to_string(), files });
     }

@@ -1,8 +1,8 @@
-//! The commands that start or continue a rollout: upgrade, update, rollback and promote.
+//! The commands that start or continue a rollout: upgrade, update, restart, rollback and promote.
 
 use super::parse_when_lost;
 use super::specifications;
-use crate::args::flow::{Promote, Rollback, Update, Upgrade};
+use crate::args::flow::{Promote, Restart, Rollback, Update, Upgrade};
 use crate::args::rollout::RolloutFlags;
 use crate::common::Remote;
 use crate::common::arguments;
@@ -95,6 +95,20 @@ pub(super) async fn update(remote: &Remote, args: &Update) -> anyhow::Result<()>
         instance = wait::until(Goal::ReadyWhereConnected, client, instance, deadline).await?;
     }
     remote.print(&instance, |_| Ok(()))
+}
+
+/// Runs `longshore flow restart`.
+pub(super) async fn restart(remote: &Remote, args: &Restart) -> anyhow::Result<()> {
+    let name = &args.instance.instance;
+    let before = remote.api.call(instances::SHOW, [name]).await?;
+    let request = StartRollout { dry_run: args.dry_run, ..options::to_request(&args.waves) };
+    let instance = remote.api.call(instances::RESTART, [name]).body(&request).await?;
+    if args.dry_run {
+        return print_dry_run(remote, &instance, &plan::describe_delays(&instance, &request));
+    }
+    let rollout = spec_rollout(&instance).cloned();
+    remote
+        .print(&announce_and_follow(&remote.api, instance, rollout, (before.revision, &args.waves)).await?, |_| Ok(()))
 }
 
 /// Describes the changes to an instance's window and stored options.

@@ -40,6 +40,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .add(instances::STOP, stop)
         .add(instances::UPGRADE, rollouts::upgrade)
         .add(instances::UPDATE, rollouts::update)
+        .add(instances::RESTART, rollouts::restart)
         .add(instances::ROLLBACK, rollouts::rollback)
         .add(instances::PROMOTE, rollouts::promote)
 }

@@ -7,6 +7,7 @@ mod data;
 mod data_transfer;
 mod exec;
 mod files;
+mod map;
 mod outcome;
 mod queue;
 mod upgrade;
@@ -17,29 +18,32 @@ use crate::api::views::lines::{LinesResponse, node_error, stream_lines};
 use crate::api::views::read::parse_field;
 use crate::api::views::targets::{self, Targets, find_worker};
 use crate::api::{Api, Routes};
-use crate::workers::FanOutRequest;
+use crate::workers::{FanOutRequest, app_request};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::StreamExt as _;
 use longshore_api::Outcome;
 use longshore_api::requests::{self, FleetRequest, NodeRequest, RequestResult};
 use longshore_http::{Input, Problem, convert};
 use longshore_state::State;
-use longshore_wire::job::{AppRequest, handler};
+use longshore_wire::job::{AppRequest, MAX_BODY_BYTES, handler};
 use longshore_wire::json::ExactJson;
 use longshore_wire::{Code, Failure, NodeId, RequestId, TaskId, encode};
-use serde_json::value::{RawValue, to_raw_value};
+use serde_json::value::RawValue;
 use std::collections::HashMap;
 use std::time::Duration;
 use ulid::Ulid;
 
 /// The name of the request handler that is used if the client names only the app.
 const DEFAULT_REQUEST_NAME: &str = "main";
+/// A body has six times its size as JSON, if it consists of control characters.
+const MAX_JSON_BYTES: usize = 7 * MAX_BODY_BYTES;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     let routes = data_transfer::routes(routes);
     routes
-        .add(requests::SEND_ONE, send_one)
-        .add(requests::SEND, send)
+        .add_limited(requests::SEND_ONE, MAX_JSON_BYTES, send_one)
+        .add_limited(requests::SEND, MAX_JSON_BYTES, send)
+        .add(requests::MAP, map::open)
         .add(requests::OUTCOME, outcome::outcome)
         .add(requests::EXEC, exec::exec)
         .add(longshore_api::data::LIST, data::list)
@@ -148,6 +152,12 @@ impl WorkerCall<'_> {
         timeout: Duration,
     ) -> Result<FanOutRequest, Failure> {
         let Self { app, name, task, body } = self;
+        if body.len() > MAX_BODY_BYTES {
+            let message = format!(
+                "the body exceeds the limit of {MAX_BODY_BYTES} bytes for a request that names its workers; `request --any`, `map` and the clients take any size"
+            );
+            return Err(Failure::new(Code::TooLarge, message));
+        }
         let build = |service, body, timeout| FanOutRequest {
             workers,
             handler: service,
@@ -175,21 +185,7 @@ impl WorkerCall<'_> {
         })?;
         let handler = app_version.manifest.requests.get(name);
         let handler_timeout = handler.and_then(|handler| handler.timeout_ms).map_or(timeout, Duration::from_millis);
-        let request = AppRequest {
-            app: app.to_owned(),
-            version: app_version.version,
-            digest: app_version.digest,
-            size: Some(app_version.size),
-            runtime: app_version.manifest.runtime.clone(),
-            name: name.to_owned(),
-            // An empty entry means that the app declares no command for this request. A running task may still handle
-            // it.
-            entry: handler.map(|handler| handler.entry.clone()).unwrap_or_default(),
-            declared: handler.is_some(),
-            app_removed: state.flows().nodes().last_removal(app),
-            task,
-            body,
-        };
+        let request = AppRequest { task, body, ..app_request(state, app, app_version, name) };
         Ok(build(handler::APP, encode(&request), timeout.min(handler_timeout)))
     }
 }
@@ -212,8 +208,8 @@ fn decode_body(body: Option<Box<RawValue>>, base64: Option<String>) -> Result<Ve
 /// Returns the fields `reply` and `reply_base64`. JSON is passed through, other text becomes a JSON string, and binary
 /// data is base64-encoded.
 fn encode_reply(reply: &[u8]) -> (Option<Box<RawValue>>, Option<String>) {
-    let Ok(text) = str::from_utf8(reply) else { return (None, Some(BASE64_STANDARD.encode(reply))) };
-    (ExactJson::parse(reply).and_then(|json| to_raw_value(&json)).or_else(|_| to_raw_value(text)).ok(), None)
+    longshore_wire::json::embed(reply)
+        .map_or_else(|| (None, Some(BASE64_STANDARD.encode(reply))), |json| (Some(json), None))
 }
 
 /// Returns the error for a fan-out that ended without a response from the worker.

@@ -27,7 +27,9 @@ pub(crate) fn app(app: &App) -> Option<api::App> {
 /// Describes an app with its flows and versions, but without its files. Returns `None` if the app has no versions.
 pub(crate) fn details(app: &App) -> Option<api::AppDetails> {
     let AppVersion { version, digest, size, ref manifest, .. } = *app.newest()?;
-    let request = |(name, RequestEntry { entry, timeout_ms })| (name, api::RequestHandler { entry, timeout_ms });
+    let request = |(name, RequestEntry { entry, timeout_ms, slots, flow })| {
+        (name, api::RequestHandler { entry, timeout_ms, slots: slots.map(|slots| slots.get()), flow })
+    };
     Some(api::AppDetails {
         app: app.name.clone(),
         version,

@@ -17,10 +17,14 @@ pub(crate) fn parse_timeout(requested: Option<Timeout>) -> Result<Duration, Prob
     let duration = match requested {
         None => DEFAULT_TIMEOUT,
         Some(Timeout::Millis(millis)) => Duration::from_millis(millis),
-        Some(Timeout::Text(text)) => longshore_input::parse_duration(&text)
-            .map_err(|reason| Problem::invalid(format!("timeout: '{text:.80}' is not a duration: {reason}")))?,
+        Some(Timeout::Text(text)) => parse_uncapped_timeout(&text)?,
     };
     Ok(duration.min(MAX_TIMEOUT))
+}
+
+pub(crate) fn parse_uncapped_timeout(text: &str) -> Result<Duration, Problem> {
+    longshore_input::parse_duration(text)
+        .map_err(|reason| Problem::invalid(format!("timeout: '{text:.80}' is not a duration: {reason}")))
 }
 
 /// The workers that a request addresses, as the client specified them.

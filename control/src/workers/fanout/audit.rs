@@ -41,7 +41,8 @@ pub(super) fn record_start(group: &Group, request: &FanOutRequest) -> Option<Out
         // The API records upgrades, which include control nodes.
         handler::ECHO | handler::NODE | handler::OUTCOME | handler::UPGRADE => return None,
         handler::APP => {
-            record_app_request(group, request, &decode(body).ok()?);
+            let AppRequest { app, name, .. } = decode(body).ok()?;
+            record_app_request(group, caller, (&app, &name), workers);
             return None;
         }
         handler::EXEC | handler::EXEC_WITH_INPUT => exec_event(decode(body).ok()?),
@@ -71,14 +72,16 @@ pub(super) fn record_start(group: &Group, request: &FanOutRequest) -> Option<Out
     })
 }
 
-fn record_app_request(group: &Group, request: &FanOutRequest, AppRequest { app, name, .. }: &AppRequest) {
+/// Records a request to an app, or a whole map.
+pub(crate) fn record_app_request(group: &Group, caller: &str, (app, name): (&str, &str), workers: &[NodeId]) {
+    mark_audited();
     let budgets = &group.audit().budgets;
     let class = shorten(format!("{app}/{name}"), 256);
-    if !budgets.try_take(&request.caller, "request") {
-        return budgets.count_unrecorded(&request.caller, "request", vec![class]);
+    if !budgets.try_take(caller, "request") {
+        return budgets.count_unrecorded(caller, "request", vec![class]);
     }
     let event = NewEvent::new(Category::Data, "request", format!("requested {class}"));
-    group.record_request(&request.caller, &event.with("app", app).with("class", class), &request.workers);
+    group.record_request(caller, &event.with("app", app).with("class", class), workers);
 }
 
 fn exec_event(ExecRequest { mut command, input, .. }: ExecRequest) -> NewEvent {

@@ -13,8 +13,8 @@ fn parses_a_complete_file() {
     assert_eq!(serde_json::to_string(&flow.args).unwrap(), r#"{"greeting":"hello","list":[1,2.5,true],"room":null}"#);
     assert_eq!((flow.settings.restart, flow.settings.ready), (RestartPolicy::OnFailure, Ready::Socket));
     assert_eq!(flow.settings.limits, Limits { memory: Some(256 << 20), cpu: Some(2000), open_files: Some(64) });
-    let uptime = RequestEntry { entry: vec!["./uptime.sh".to_owned()], timeout_ms: Some(10_000) };
-    let state = RequestEntry { entry: vec![], timeout_ms: None };
+    let uptime = RequestEntry { entry: vec!["./uptime.sh".to_owned()], timeout_ms: Some(10_000), ..Default::default() };
+    let state = RequestEntry { entry: vec![], timeout_ms: None, ..Default::default() };
     assert_eq!(app.requests, BTreeMap::from([("uptime".to_owned(), uptime), ("state".to_owned(), state)]));
 }
 

@@ -7,7 +7,7 @@
 use super::Shared;
 use super::machine::Machine;
 use bytes::Bytes;
-use longshore_transport::{Head, Request, Session, SessionHandler};
+use longshore_transport::{Head, Request, Session, SessionHandler, Stream};
 use longshore_wire::job::{ExecOutput, JobRequest, PartRequest, ResponsePart, handler};
 use longshore_wire::worker::{ArchiveHead, OwnerCommand};
 use longshore_wire::{Code, Failure, NodeId, RequestId, class, decode, encode};
@@ -16,12 +16,14 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 /// The request handler of one simulated worker. It stores each response by request id, so that a retry is not executed
 /// twice.
 pub(super) struct Jobs {
     shared: Arc<Shared>,
+    lanes: Mutex<JoinSet<()>>,
     node: NodeId,
     /// Each response and the time at which it is ready. `None` marks a request that was reported as never received.
     responses: Mutex<HashMap<RequestId, Option<(Instant, ResponsePart)>>>,
@@ -32,7 +34,14 @@ pub(super) struct Jobs {
 
 impl Jobs {
     pub(super) fn new(shared: Arc<Shared>, node: NodeId) -> Self {
-        Self { shared, node, responses: Mutex::default(), moved: Notify::new(), machine: Arc::default() }
+        Self {
+            shared,
+            node,
+            lanes: Mutex::default(),
+            responses: Mutex::default(),
+            moved: Notify::new(),
+            machine: Arc::default(),
+        }
     }
 
     /// Waits for a notification that the worker has a new owner.
@@ -74,6 +83,12 @@ impl Jobs {
 }
 
 impl SessionHandler for Jobs {
+    fn open(&self, _: &Session, _: Head<'_>, _: Bytes, stream: Stream) {
+        let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
+        while lanes.try_join_next().is_some() {}
+        lanes.spawn(super::lane::serve(stream));
+    }
+
     fn request(&self, session: &Session, request: Request) {
         let response = match request.class.as_str() {
             class::ASK => decode_body(&request.body).and_then(|body| self.execute(request.id, body)),

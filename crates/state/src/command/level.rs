@@ -166,6 +166,7 @@ impl Command {
                     FIRST
                 }
             }
+            Self::Update(update) if update.restart => longshore_wire::level::SAFE_DEFAULTS,
             Self::Update(update) if update.has_freeze() => CATCH_UP_WAVES,
             Self::Update(update) if update.has_min_ready() => MIN_READY,
             Self::Update(update) if update.changes_settings() || !is_default(&update.overrides) => SAFE_CHANGES,

@@ -112,6 +112,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
                 UpgradeTarget::Newest | UpgradeTarget::Version(_) => on_instance(name, InstanceAction::Upgrade { version }),
             }
         }
+        Command::Update(update) if update.restart => on_instance(&update.instance, InstanceAction::Restart),
         Command::Update(update) => {
             let action = InstanceAction::Update {
                 version: update.version,

@@ -70,6 +70,9 @@ pub struct Specification {
     /// The workers that were frozen when a command asked for this specification. Its flags do not cover them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) outside_plan: BTreeSet<ShortId>,
+    /// See [`longshore_wire::task::TaskSpec::restarts`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub restarts: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) warning: Option<VersionWarning>,
 }
@@ -87,7 +90,8 @@ impl Specification {
 
     /// Whether both specifications are equal except for the revisions at which their secrets are pinned.
     pub(crate) fn eq_ignoring_secrets(&self, other: &Self) -> bool {
-        self.has_same_placement(other) && self.version == other.version && self.args == other.args
+        self.has_same_placement(other)
+            && (self.version, &self.args, self.restarts) == (other.version, &other.args, other.restarts)
     }
 }
 
@@ -135,6 +139,7 @@ impl Instance {
             was_long_running: false,
             chosen_revision: 0,
             outside_plan: BTreeSet::new(),
+            restarts: 0,
             warning: None,
         };
         self.specs.get(&number).map_or_else(|| Cow::Owned(implied()), Cow::Borrowed)
@@ -199,8 +204,13 @@ impl Specs<'_> {
         self.shared_workload_differs(instance, from, to) || site(from) != site(to)
     }
 
-    /// Whether the specifications differ in version, or in an argument after defaults are filled in.
+    /// Whether the tasks of one specification must start again for the other.
     pub(crate) fn work_differs(self, instance: &Instance, from: &Specification, to: &Specification) -> bool {
+        from.restarts != to.restarts || self.program_differs(instance, from, to)
+    }
+
+    /// Whether the specifications differ in version, or in an argument after defaults are filled in.
+    pub(crate) fn program_differs(self, instance: &Instance, from: &Specification, to: &Specification) -> bool {
         let filled = |spec: &Specification| Some(fill_args(&spec.args, self.apps.flow_of(instance, spec.version)?.1));
         from.version != to.version || (from.args != to.args && filled(from) != filled(to))
     }
@@ -267,8 +277,15 @@ impl Specs<'_> {
             instance.completed_by_group.clear();
             instance.completed_partitions.clear();
         }
-        instance.previous = Some(instance.version);
-        instance.previous_spec = instance.spec;
+        // A rollback after a restart undoes the change before it.
+        let (current, target) = (instance.specification(instance.spec()), instance.specification(to));
+        let is_restart = current.restarts != target.restarts
+            && current.has_same_placement(&target)
+            && !self.program_differs(instance, &current, &target);
+        if !is_restart {
+            instance.previous = Some(instance.version);
+            instance.previous_spec = instance.spec;
+        }
         instance.set_spec(to);
     }
 
@@ -277,7 +294,8 @@ impl Specs<'_> {
             let spec = instance.specification(number);
             let (app, flow) = self.apps.flow_of(instance, spec.version)?;
             let files = flow.settings.watch_digest.is_none().then_some(app.version);
-            Some((files, app.manifest.runtime_of(flow), &flow.settings, &flow.secrets, fill_args(&spec.args, flow)))
+            let args = fill_args(&spec.args, flow);
+            Some((files, app.manifest.runtime_of(flow), &flow.settings, &flow.secrets, args, spec.restarts))
         };
         workload(from) != workload(to)
     }

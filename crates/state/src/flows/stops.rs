@@ -36,7 +36,7 @@ impl Specs<'_> {
         let target = stopped.running_rollout().map(Rollout::spec).filter(|target| *target > stopped.spec());
         let in_use = target.into_iter().chain([stopped.spec()]);
         let mut tried = in_use.chain(abandoned.map(|(number, _)| *number));
-        tried.find(|number| !self.work_differs(stopped, &stopped.specification(*number), wanted))
+        tried.find(|number| !self.program_differs(stopped, &stopped.specification(*number), wanted))
     }
 
     fn inherit(self, instance: &mut Instance, stopped: &Instance, wanted: &Specification, flags: &StartFlags) {

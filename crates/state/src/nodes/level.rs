@@ -34,7 +34,7 @@ impl Node {
     }
 
     /// Whether new tasks may be placed on the worker.
-    pub(crate) fn accepts_tasks(&self) -> bool {
+    pub fn accepts_tasks(&self) -> bool {
         self.is_ready() && !self.is_below_floor()
     }
 }

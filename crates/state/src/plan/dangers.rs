@@ -18,7 +18,7 @@ impl Flows {
         let target = after.base_spec();
         let base = before.running_rollout().map_or(before.spec(), Rollout::spec);
         let newest_first = before.specs.get_key_value(&base).into_iter().chain(before.specs.iter().rev());
-        let mut attempts = newest_first.filter(|(_, spec)| !self.specs().work_differs(before, spec, &target));
+        let mut attempts = newest_first.filter(|(_, spec)| !self.specs().program_differs(before, spec, &target));
         // Another placement is no reason to try a failed version again.
         let exact = attempts.clone().find(|(_, spec)| spec.has_same_placement(&target));
         let (number, last) = exact.or_else(|| attempts.next().filter(|(number, _)| **number != base))?;

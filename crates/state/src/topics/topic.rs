@@ -311,7 +311,7 @@ impl Topic {
         let count = self.partitions();
         match (record.partition, &record.key) {
             (Some(number), _) => number,
-            (None, Some(key)) => crc32fast::hash(key.as_bytes()) % count,
+            (None, Some(key)) => super::partition_of(key, count),
             (None, None) => {
                 let number = self.round_robin;
                 self.round_robin = (number + 1) % count;

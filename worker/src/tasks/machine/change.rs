@@ -119,6 +119,8 @@ impl TaskMachine {
 
     /// Replaces the process, after a specification with another workload than `previous` has become active.
     pub(super) fn start_anew(&mut self, previous: &TaskSpec, now: u64) {
+        let is_rolling_restart = self.specs.active.restarts > previous.restarts;
+        self.project.must_replace_containers |= is_rolling_restart && self.project.has_containers();
         self.scheduled.reschedule(previous, &self.specs.active, self.process.run.as_ref());
         self.process.restart(RestartReason::Deployment, &self.specs.active, now);
         self.advance_schedule(self.unix_ms);

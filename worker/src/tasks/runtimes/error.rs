@@ -30,9 +30,6 @@ pub(crate) enum SpawnError {
     ArchiveMissing(Digest),
     #[error("cannot start the process: {0}")]
     Io(#[from] io::Error),
-    /// The executable could not be run. The message is complete.
-    #[error("{0}")]
-    Exec(String),
     /// The secret with this name is not a registry login of the form `USER:PASSWORD`.
     #[error("the registry login is not of the form USER:PASSWORD; correct it with `longshore secret put {0}`")]
     InvalidLogin(String),

@@ -28,15 +28,11 @@ use longshore_wire::secret::split_declared;
 use longshore_wire::task::TaskSpec;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::thread;
-use tokio::process::{Child, Command};
-use tokio::runtime::Handle;
 use ulid::Ulid;
 
 /// Renders a task's templates with its labels and the stored secrets. Blocks.
@@ -232,35 +228,20 @@ pub(crate) fn health_check_launch_spec(
     Ok((launch, plan.container))
 }
 
-/// Spawns the handler process for one request. It reads the request body from stdin, and writes the response to stdout.
-pub(crate) fn spawn_request(
+/// Builds the launch settings of a request process. Blocks.
+pub(crate) fn request_launch_spec(
     workload: &Workload,
     request_name: &str,
     entry: &[String],
     context: &Context,
     user: Option<AppUser>,
-) -> Result<Child, SpawnError> {
+) -> Result<LaunchSpec, SpawnError> {
     context.runtimes.check_exec()?;
     let mut launch = base_launch_spec(workload, context, user)?;
     set_entry(&mut launch, entry)?;
-    let mut command = Command::new(&launch.program);
-    command.process_group(0);
-    if let Some(AppUser(id)) = user {
-        // If root started the worker in a terminal, an app that shared the terminal could inject commands there.
-        if File::open("/dev/tty").is_ok() {
-            // `setsid` creates the process group itself.
-            command = Command::new("setsid");
-            command.arg(&launch.program);
-        }
-        // This also drops the worker's supplementary groups.
-        command.uid(id).gid(id);
-    }
-    launch.apply_to(command.as_std_mut());
-    command.env("LONGSHORE_REQUEST", request_name);
-    // Kill on drop, because the caller may be cancelled before it receives the child.
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    launch.env.push(("LONGSHORE_REQUEST".to_owned(), request_name.into()));
     launch.bind_mounts = bind_mounts_for(&launch, context);
-    spawn_with_mounts(&mut command, &launch)?.map_err(|error| SpawnError::Exec(launch.describe_exec_error(&error)))
+    Ok(launch)
 }
 
 /// Builds the launch settings that tasks and request handlers share: everything but the executable and its arguments.
@@ -293,19 +274,6 @@ fn grant_archive_access(archive: &Path, user: AppUser) -> io::Result<()> {
     }
     lchown(archive, None, Some(user.0))?;
     fs::set_permissions(archive, Permissions::from_mode(0o550))
-}
-
-/// Spawns a command with the mounts that it needs. The outer error is from mounting, and the inner one from the exec.
-fn spawn_with_mounts(command: &mut Command, launch: &LaunchSpec) -> Result<io::Result<Child>, SpawnError> {
-    let runtime = Handle::current();
-    let mount_and_spawn = || {
-        let _runtime = runtime.enter();
-        launch.mount().map(|()| command.spawn())
-    };
-    // Use a dedicated thread, because a mount namespace stays with the thread that creates it.
-    let started = thread::scope(|scope| scope.spawn(mount_and_spawn).join());
-    let started = started.unwrap_or_else(|_| Err(io::Error::other("the thread that spawns the process panicked")));
-    started.map_err(|error| SpawnError::Exec(error.to_string()))
 }
 
 /// Returns the environment that tasks and request handlers share.

@@ -1,23 +1,28 @@
-//! Starts an app's request handlers: processes that each respond to one request.
+//! Starts the launchers of an app's request processes, each of which responds to one request.
 //!
 //! They run as the app's Unix user with the same base environment as its tasks, but have no app socket. All requests of
 //! an app share one data directory.
 
 use super::{Message, Supervisor};
 use crate::tasks::data::workload::Workload;
-use crate::tasks::setup::spawn::spawn_request;
+use crate::tasks::guard::RequestLauncher;
+use crate::tasks::setup::spawn::request_launch_spec;
 use crate::users::ActiveRequestGuard;
 use longshore_wire::app::check_name;
 use longshore_wire::job::AppRequest;
 use longshore_wire::{Code, Failure};
 use std::fs::File;
 use std::time::SystemTime;
-use tokio::process::Child;
 use tokio::sync::mpsc;
+
+pub(crate) struct ActiveLauncher {
+    pub(crate) launcher: RequestLauncher,
+    _running: RunningHandler,
+}
 
 /// Marks a request handler as running, which protects the processes of the app's user. When it is dropped, the
 /// supervisor kills any leftover processes.
-pub(crate) struct RunningHandler {
+struct RunningHandler {
     app: String,
     /// Counts the handler as an active request of its app until it is dropped.
     active_request: Option<ActiveRequestGuard>,
@@ -34,11 +39,11 @@ impl Drop for RunningHandler {
 }
 
 impl Supervisor {
-    /// Starts the handler process for a request. The app's archive must already be cached.
+    /// Starts a launcher for a request's processes. The app's archive must already be cached.
     ///
     /// # Errors
     /// Fails if the app name is invalid, or the data directory or the process cannot be created.
-    pub(crate) async fn start_handler(&self, request: &AppRequest) -> Result<(Child, RunningHandler), Failure> {
+    pub(crate) async fn start_launcher(&self, request: &AppRequest) -> Result<ActiveLauncher, Failure> {
         check_name("app", &request.app).map_err(|reason| Failure::new(Code::Invalid, reason))?;
         let workload = Workload::from(request);
         let name = request.name.clone();
@@ -56,9 +61,10 @@ impl Supervisor {
             });
             let user =
                 prepared.map_err(|error| start_failure(&format!("cannot create the app's data directory: {error}")))?;
-            let child = spawn_request(&workload, &name, &entry, &context, user)
+            let launch = request_launch_spec(&workload, &name, &entry, &context, user)
                 .map_err(|error| start_failure(&error.to_string()))?;
-            Ok((child, running))
+            let launcher = RequestLauncher::spawn(&launch).map_err(|error| start_failure(&error.to_string()))?;
+            Ok(ActiveLauncher { launcher, _running: running })
         });
         start.await.map_err(|error| start_failure(&error.to_string()))?
     }

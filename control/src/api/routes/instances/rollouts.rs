@@ -1,4 +1,4 @@
-//! The routes that start or continue a rollout: upgrade, update, rollback and promote.
+//! The routes that start or continue a rollout: upgrade, update, restart, rollback and promote.
 
 use super::archive::Target;
 use super::release::empty_start;
@@ -75,6 +75,20 @@ pub(super) async fn update(api: Api, input: Input<1, (), UpdateInstance>) -> Res
     carry_out(&api, &state, Change { name: &name, command, dry_run, consents, danger: None }).await
 }
 
+/// Rolls out a specification that differs from the current one only in its number of restarts.
+pub(super) async fn restart(api: Api, input: Input<1, (), StartRollout>) -> Result<api::Instance, Problem> {
+    let consents = input.consents();
+    let Input { path: [name], body: rollout, .. } = input;
+    if rollout.to.is_some() || rollout.undo.is_some() || rollout.archive.is_some() {
+        return Err(Problem::invalid("to, undo and archive are not allowed in a restart"));
+    }
+    let (dry_run, state) = (rollout.dry_run, api.read(Consistency::Linearizable).await?);
+    let request = UpdateInstance { rollout, ..UpdateInstance::default() };
+    let update = Update { restart: true, ..parse_update(&state, state.flows().instances().find(&name)?, request)? };
+    let command = Command::Update(Box::new(update));
+    carry_out(&api, &state, Change { name: &name, command, dry_run, consents, danger: None }).await
+}
+
 /// Validates a request to change an instance, and converts it to the `Update` that is committed.
 fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> Result<Update, Problem> {
     let window = match (request.window, request.no_window) {
@@ -102,6 +116,7 @@ fn parse_update(state: &State, instance: &Instance, request: UpdateInstance) -> 
         selector: selector.map(|selector| selector.to_string()),
         when_lost: parse_when_lost(request.when_lost)?,
         resets_when_lost: request.when_lost == Some(api::WhenLost::Auto),
+        restart: false,
         managed_by: request.owner,
         options: resolve_options(
             state.flows(),

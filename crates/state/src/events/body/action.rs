@@ -149,6 +149,7 @@ pub(crate) enum InstanceAction {
     Promote,
     Release,
     Run { worker: Option<String> },
+    Restart,
 }
 
 /// A write of keys, leases or records.
@@ -334,6 +335,7 @@ impl InstanceAction {
                 .with("on", on)
                 .with("where", selector)
                 .with("arg_names", arg_names),
+            Self::Restart => event("flow.restart", "requested a restart of"),
             Self::Promote => event("flow.promote", "promoted"),
             Self::Release => event("flow.released", "released"),
             Self::Run { worker } => event("flow.run", "requested a run of").with("worker", worker),

@@ -69,6 +69,7 @@ impl Deployments<'_> {
             topic: instance.topic.clone(),
             long_running: spec.long_running,
             was_long_running: spec.was_long_running,
+            restarts: spec.restarts,
             site_digest: self.site_dirs.digest(instance, task.version, task.node, Some(task)),
             labels: self.resolver.task_labels(task),
         })

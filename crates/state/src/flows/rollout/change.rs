@@ -38,6 +38,9 @@ pub struct Update {
     /// Whether `when_lost` returns to its default.
     #[serde(default, skip_serializing_if = "is_default")]
     pub resets_when_lost: bool,
+    /// Whether the tasks restart, even if nothing else changes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub restart: bool,
     /// The `name` field of the `longshore apply` file that manages the instance.
     #[serde(rename = "owner")]
     pub managed_by: Option<String>,
@@ -74,7 +77,11 @@ impl Update {
     pub(crate) fn changes_spec(&self) -> bool {
         let changes_placement =
             self.on.is_some() || self.per.is_some() || self.selector.is_some() || self.chooses_when_lost();
-        changes_placement || self.version.is_some() || !self.args.is_empty() || !self.unset_args.is_empty()
+        changes_placement
+            || self.restart
+            || self.version.is_some()
+            || !self.args.is_empty()
+            || !self.unset_args.is_empty()
     }
 
     pub(crate) const fn chooses_when_lost(&self) -> bool {

@@ -11,6 +11,7 @@ use crate::flows::record::Instance;
 use crate::nodes::selector::Selector;
 use longshore_wire::app::check_name;
 use longshore_wire::data::DataPolicy;
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::{Code, Failure};
 use std::collections::BTreeSet;
 
@@ -61,7 +62,28 @@ impl Flows {
         };
         let selector = update.selector.clone().unwrap_or(base.selector);
         Selector::parse_for_flow(&selector)?;
-        Ok(Specification { version, args, on: start.on, per: start.per, selector, when_lost, ..instance.base_spec() })
+        let restarts = if update.restart { self.next_restart(instance)? } else { base.restarts };
+        let (on, per) = (start.on, start.per);
+        Ok(Specification { version, args, on, per, selector, when_lost, restarts, ..instance.base_spec() })
+    }
+
+    /// The number of an instance's next rolling restart.
+    fn next_restart(&self, instance: &Instance) -> Result<u32, Failure> {
+        let name = &instance.name;
+        let old = self.placed_tasks(instance).find(|(_, node)| node.level < SAFE_DEFAULTS);
+        let message = if self.level() < SAFE_DEFAULTS {
+            format!("a rolling restart needs feature level {SAFE_DEFAULTS}; see `longshore cluster level`")
+        } else if let Some((_, node)) = old {
+            format!("worker '{}' must be upgraded before a rolling restart; or use `longshore task restart`", node.name)
+        } else if instance.running_rollout().is_some() {
+            return Err(Failure::new(
+                Code::Conflict,
+                format!("'{name}' is being rolled out; see `longshore flow show {name}`"),
+            ));
+        } else {
+            return Ok(instance.specs.values().map(|spec| spec.restarts).max().unwrap_or(0).saturating_add(1));
+        };
+        Err(Failure::new(Code::Unsupported, message))
     }
 
     /// Checks that the instance can be rolled out to the specification with this number.

@@ -305,7 +305,9 @@ impl Task {
             Some(TaskState::Running) => IntakeState::Ready,
             _ => IntakeState::Deferred,
         };
-        self.requests.set_intake(&self.machine.spec().app, intake);
+        let spec = self.machine.spec();
+        let partitions = self.machine.run().map(Run::partitions);
+        self.requests.set_intake(spec, partitions.as_ref().map_or(&spec.partitions, |it| &it.held), intake);
     }
 
     /// Whether the task's secrets file is missing, incomplete or corrupt.
