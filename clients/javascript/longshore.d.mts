@@ -41,12 +41,23 @@ export type CallOptions = {
     timeoutMs?: number;
     signal?: AbortSignal;
 };
-/** A failed call. If `outcome` is "unknown", a write may have taken effect. */
+export type ClientOptions = {
+    token?: string;
+    caFile?: string;
+    socketPath?: string;
+    timeoutMs?: number;
+};
+export type Bodies = Iterable<Value> | AsyncIterable<Value>;
+/** A failed call. If `outcome` is "unknown", a write or a request may have taken effect. */
 export declare class LongshoreError extends Error {
     status: number;
     code: string;
     outcome: string;
     reason: string;
+    /** The worker on which a request has failed. @type {string | undefined} */
+    node: string | undefined;
+    /** The exit code of a request's process. @type {number | undefined} */
+    exitCode: number | undefined;
     /** @param {number} status @param {string} code @param {string} detail */
     constructor(status: number, code: string, detail: string, outcome?: string, reason?: string);
 }
@@ -56,13 +67,16 @@ export declare class Conflict extends LongshoreError {
 /** Each call fails after `timeoutMs`, but a stream reconnects until its loop ends or its `signal` is aborted. */
 export declare class Client {
     #private;
-    socketPath: string;
     timeoutMs: number;
-    /** @param {{socketPath?: string, timeoutMs?: number}} [options] */
-    constructor({ socketPath, timeoutMs }?: {
-        socketPath?: string;
-        timeoutMs?: number;
-    });
+    /**
+     * Without an address, it uses the task's app socket. Otherwise it uses the control nodes at one or more URLs.
+     * @param {string | string[] | ClientOptions} [address] @param {ClientOptions} [options]
+     */
+    constructor(address?: string | string[] | ClientOptions, options?: ClientOptions);
+    /** Returns a client with another timeout, which shares this one's connections. @param {number} timeoutMs */
+    withTimeout(timeoutMs: number): Client & {
+        timeoutMs: number;
+    };
     /** Describes the task and its worker. */
     identity(): Promise<Json>;
     ready(): Promise<void>;
@@ -172,6 +186,53 @@ export declare class Client {
         failed?: boolean;
     }): Promise<void>;
     /**
+     * Returns whether a request's caller has stopped waiting. With `wait`, it waits up to 30 s for that.
+     * @param {Request} request @param {{wait?: boolean}} [options] @returns {Promise<boolean>}
+     */
+    isCancelled(request: Request, { wait }?: {
+        wait?: boolean;
+    }): Promise<boolean>;
+    /**
+     * Sends the request `APP` or `APP/NAME` to a worker with a free slot, and returns the reply.
+     * @param {string} name @param {Value} [body]
+     * @param {{where?: string, node?: string, task?: string, key?: string, signal?: AbortSignal}} [options]
+     * @returns {Promise<Uint8Array>}
+     */
+    request(name: string, body?: Value, { where, node, task, key, signal }?: {
+        where?: string;
+        node?: string;
+        task?: string;
+        key?: string;
+        signal?: AbortSignal;
+    }): Promise<Uint8Array>;
+    /**
+     * Sends one request for each body, and yields the replies in that order. Each may run for `timeoutMs`. Throws in
+     * place of the reply of a job that has failed `retries` + 1 times. That cancels the later jobs.
+     * @param {string} name @param {Bodies} bodies
+     * @param {{where?: string, retries?: number, timeoutMs?: number, signal?: AbortSignal}} [options]
+     * @returns {AsyncGenerator<Uint8Array, void>}
+     */
+    map(name: string, bodies: Bodies, { where, retries, timeoutMs, signal }?: {
+        where?: string;
+        retries?: number;
+        timeoutMs?: number;
+        signal?: AbortSignal;
+    }): AsyncGenerator<Uint8Array, void>;
+    /**
+     * Starts `APP` or `APP/FLOW`, and returns the instance. Options are `instance`, `args`, `on`, `where` and more.
+     * @param {string} flow @param {Json} [options]
+     */
+    start(flow: string, options?: Json): Promise<Json>;
+    /**
+     * Waits until all tasks of an instance are ready or have completed, and returns it. Throws if one has failed.
+     * @param {string} instance @param {{until?: "ready" | "complete", timeoutMs?: number, signal?: AbortSignal}} [options]
+     */
+    wait(instance: string, { until, timeoutMs, signal }?: {
+        until?: "ready" | "complete";
+        timeoutMs?: number;
+        signal?: AbortSignal;
+    }): Promise<Json>;
+    /**
      * Yields the name and data of each server-sent event of a route, such as `/v1/partitions`.
      * @param {string} path @param {{signal?: AbortSignal}} [options] @returns {AsyncGenerator<[string, Json], void>}
      */
@@ -179,7 +240,7 @@ export declare class Client {
         signal?: AbortSignal;
     }): AsyncGenerator<[string, Json], void>;
     /**
-     * Calls any route of the app socket. The request must be safe to repeat.
+     * Calls any route. The request must be safe to repeat.
      * @param {string} method @param {string} path @param {CallOptions} [options] @returns {Promise<Response>}
      */
     call(method: string, path: string, options?: CallOptions): Promise<Response>;
@@ -199,8 +260,11 @@ export declare class Lock {
     lost: AbortSignal;
     /** @private @param {Client} client @param {string} key @param {number} ttlMs @param {number} revision */
     private constructor();
-    /** Makes one attempt to take a lock. @param {Client} client @param {string} key @param {number} ttlMs */
-    static acquire(client: Client, key: string, ttlMs: number): Promise<Lock>;
+    /**
+     * Makes one attempt to take a lock.
+     * @param {Client} client @param {string} key @param {number} ttlMs @param {number} timeoutMs
+     */
+    static acquire(client: Client, key: string, ttlMs: number, timeoutMs: number): Promise<Lock>;
     get held(): boolean;
     /**
      * Writes a key, and returns its revision. Throws `Conflict` if the lock is no longer held.

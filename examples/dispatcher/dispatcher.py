@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Manages the workers whose proxies are on this control node: keeps their state, and handles their jobs and events.
+"""Manages the workers whose proxies are on this control node: keeps their state, and handles their events.
 
-Each step is one transaction that requires its inputs to be unchanged. A job is therefore always in exactly one key,
-even if this process is killed, or if two dispatchers briefly claim the same worker.
+Each step is one transaction that requires its inputs to be unchanged. An event therefore counts once, even if this
+process is killed, or if two dispatchers briefly claim the same worker.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ import threading
 import time
 from collections.abc import Callable
 
-from longshore import Client, Entry, Error, Json
+from longshore import Client, Error, Json
 
 NODE = os.environ["LONGSHORE_NODE"]
+# A transaction has a limited number of operations.
+MAX_EVENTS_PER_STEP = 50
 
 client = Client()
 has_changed = threading.Event()
@@ -42,95 +44,30 @@ def follow_keys() -> None:
         has_changed.set()
 
 
-def own_workers() -> dict[str, Json]:
-    """Returns the workers whose owner is the control node on this machine, by name."""
+def own_workers() -> list[str]:
+    """Returns the names of the workers whose owner is the control node on this machine."""
     nodes = members.values()
     control_ids = [node["id"] for node in nodes if node["name"] == NODE and "control" in node["roles"]]
-    return {node["name"]: node for node in nodes if node["owner"] in control_ids}
+    return [node["name"] for node in nodes if node["owner"] in control_ids]
 
 
-def load(prefix: str) -> dict[str, Entry]:
-    """Returns the keys below a prefix by the rest of their name, oldest first."""
-    entries = sorted(client.entries(prefix)[0], key=lambda entry: entry.revision)
-    return {entry.key.removeprefix(prefix): entry for entry in entries}
-
-
-def put(key: str, value: Json) -> Json:
-    return {"put": key, "value": json.dumps(value)}
-
-
-def move(source: Entry, operations: list[Json], *conditions: Json) -> bool:
-    """Deletes a key and runs the operations atomically, unless the key has changed or a condition fails."""
-    is_unchanged = {"key": source.key, "revision": source.revision}
-    transaction = {"if": [is_unchanged, *conditions], "then": [{"delete": source.key}, *operations]}
-    return bool(client.txn(transaction)["succeeded"])
-
-
-def read_state(worker: str) -> tuple[Json, Json]:
-    """Returns a worker's state, and the condition that it is unchanged."""
+def manage(worker: str) -> None:
+    """Takes over a worker's state, and adds its waiting events to it."""
     key = f"workers/{worker}"
-    if entry := client.get(key):
-        return json.loads(entry.value), {"key": key, "revision": entry.revision}
-    return {"dispatcher": None, "running": None, "finished": 0}, {"key": key, "absent": True}
-
-
-def adopt(worker: str) -> None:
-    state, is_unchanged = read_state(worker)
-    takeover = {"if": [is_unchanged], "then": [put(f"workers/{worker}", {**state, "dispatcher": NODE})]}
-    if state["dispatcher"] != NODE and client.txn(takeover)["succeeded"]:
-        print(f"managing {worker}", flush=True)
-
-
-def handle_event(worker: str, entry: Entry) -> None:
-    event, operations = json.loads(entry.value), []
-    state, is_unchanged = read_state(worker)
-    if event["kind"] == "finished":
-        state = {**state, "running": None, "finished": state["finished"] + 1}
-        operations.append(
-            put(f"done/{event['job']}", {"result": event["result"], "worker": worker, "dispatcher": NODE})
-        )
-    else:
-        state["running"] = event["job"]
-    if move(entry, [*operations, put(f"workers/{worker}", state)], is_unchanged):
-        print(f"{worker} {event['kind']} {event['job']}", flush=True)
-
-
-def assign(worker: str, job_id: str, entry: Entry) -> None:
-    key, job = f"assigned/{worker}", {"id": job_id, "input": entry.value.decode(errors="replace")}
-    move(entry, [put(key, job)], {"key": key, "absent": True})
-
-
-def requeue(worker: str, assignment: Entry) -> None:
-    job = json.loads(assignment.value)
-    state, is_unchanged = read_state(worker)
-    operations = [
-        {"put": f"queue/{job['id']}", "value": job["input"]},
-        put(f"workers/{worker}", {**state, "running": None}),
-    ]
-    if move(assignment, operations, is_unchanged, {"key": f"alive/{worker}", "absent": True}):
-        print(f"{worker} is lost, so {job['id']} is queued again", flush=True)
-
-
-def reconcile() -> None:
-    own, alive, assigned = own_workers(), load("alive/"), load("assigned/")
-    # A lost worker may have no owner, so every dispatcher cleans up after it.
-    for name, event in load("events/").items():
-        worker = name.partition("/")[0]
-        if worker in own or worker not in alive:
-            handle_event(worker, event)
-    for worker in assigned.keys() - alive.keys():
-        requeue(worker, assigned[worker])
-    queue = iter(load("queue/").items())
-    for worker in own.keys() & alive.keys():
-        adopt(worker)
-        if own[worker]["state"] == "ready" and worker not in assigned and (job := next(queue, None)):
-            assign(worker, *job)
+    entry = client.get(key)
+    state: Json = json.loads(entry.value) if entry else {"dispatcher": None, "events": 0}
+    events = client.entries(f"events/{worker}/")[0][:MAX_EVENTS_PER_STEP]
+    if events or state["dispatcher"] != NODE:
+        is_unchanged = {"key": key, "revision": entry.revision} if entry else {"key": key, "absent": True}
+        put = {"put": key, "value": json.dumps({"dispatcher": NODE, "events": state["events"] + len(events)})}
+        client.txn({"if": [is_unchanged], "then": [put, *({"delete": event.key} for event in events)]})
 
 
 def dispatch() -> None:
     while True:
         has_changed.clear()
-        reconcile()
+        for worker in own_workers():
+            manage(worker)
         client.ready()
         has_changed.wait()
 

@@ -3,9 +3,11 @@
 import { createInterface } from "node:readline";
 import { Client, Conflict, Lock, LongshoreError } from "../../clients/javascript/longshore.mjs";
 
+const [seconds, token, ...addresses] = process.argv.slice(2);
+const settings = { timeoutMs: 1000 * Number(seconds), token };
 // The client, and the streams and locks that calls have returned, which later calls name by their index.
 /** @type {any[]} */
-const objects = [new Client({ timeoutMs: 1000 * Number(process.argv[2]) })];
+const objects = [token ? new Client(addresses, settings) : new Client(settings)];
 
 /** Represents bytes as a string with one character for each. @type {(key: string, value: any) => unknown} */
 function encode(_, value) {
@@ -20,6 +22,9 @@ const decode = (_, value) => (value?.bytes ? Uint8Array.from(value.bytes) : (val
 /** @type {(target: any, method: string, args: unknown[], options: any) => Promise<unknown>} */
 async function perform(target, method, args, { ttl, timeout, request_id: requestId, ...options }) {
   if (method === "next") return (await target.next()).value;
+  if (method === "collect") return Array.fromAsync(target);
+  if (method === "is_cancelled") return target.isCancelled(...args, options);
+  if (method === "start") return target.start(...args, options);
   if (method === "state") return { held: target.held, lost: target.lost.aborted, revision: target.revision };
   if (method === "leave_block") {
     await using lock = target;

@@ -9,7 +9,7 @@ from typing import Any
 import longshore
 
 # The client, and the streams and locks that calls have returned, which later calls name by their index.
-objects: list[Any] = [longshore.Client(timeout=float(sys.argv[1]))]
+objects: list[Any] = [longshore.Client(sys.argv[3:], token="".join(sys.argv[2:3]), timeout=float(sys.argv[1]))]
 
 
 def encode(value: Any) -> Any:
@@ -26,6 +26,8 @@ def decode(value: dict[str, Any]) -> Any:
 def perform(target: Any, method: str, args: list[Any], options: dict[str, Any]) -> Any:
     if method == "next":
         return next(target, None)
+    if method == "collect":
+        return list(target)
     if method == "state":
         return {"held": target.held, "lost": target.lost.is_set(), "revision": target.revision}
     if method == "leave_block":

@@ -41,16 +41,17 @@ class Remote:
             reply = json.loads(self.process.stdout.readline())
             if "error" in reply:
                 raise Failure(**reply["error"])
-            is_object = method in ("watch", "read", "requests", "lock")
+            is_object = method in ("watch", "read", "requests", "lock", "map")
             return Remote(self.process, reply["result"]) if is_object else reply["result"]
 
         return call
 
 
-def start_driver(command: list[str], socket_path: Path, timeout: float) -> subprocess.Popen[str]:
+def start_driver(command: list[str], socket_path: Path, timeout: float, *remote: str) -> subprocess.Popen[str]:
+    """`remote` is a token and the addresses of control nodes, for a client outside the cluster."""
     env = os.environ | {"LONGSHORE_SOCKET": str(socket_path), "PYTHONPATH": str(ROOT / "clients/python")}
     pipe = subprocess.PIPE
-    return subprocess.Popen([*command, str(timeout)], stdin=pipe, stdout=pipe, env=env, text=True)
+    return subprocess.Popen([*command, json.dumps(timeout), *remote], stdin=pipe, stdout=pipe, env=env, text=True)
 
 
 class LossyProxy(socketserver.ThreadingUnixStreamServer):
@@ -66,11 +67,14 @@ class LossyProxy(socketserver.ThreadingUnixStreamServer):
     def finish_request(self, client: Any, _: object) -> None:
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as worker:
             worker.connect(str(self.target))
-            is_write = client.recv(1, socket.MSG_PEEK) != b"G"
+            is_write = is_answered = True
             while True:
                 source = select.select([client, worker], [], [])[0][0]
                 if not (data := source.recv(65536)):
                     return
+                if source is client and is_answered:
+                    is_write = not data.startswith(b"G")
+                is_answered = source is worker
                 if source is worker and is_write and self.losses:
                     self.losses -= 1
                     return

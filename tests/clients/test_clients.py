@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
+import shutil
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -24,7 +27,25 @@ APP = f"""
 entry = ["/bin/sh", "-c", "echo $LONGSHORE_SOCKET > $LONGSHORE_DATA/socket; exec sleep 900"]
 ready = "socket"
 topics = {TOPICS}
+[flows.calc]
+entry = ["./calc.py"]
+ready = "socket"
+[flows.job]
+entry = ["/bin/true"]
+restart.policy = "never"
 [requests.main]
+flow = "main"
+[requests.square]
+flow = "calc"
+[requests.shell]
+entry = ["/bin/sh"]
+"""
+CALC = """#!/usr/bin/env python3
+import longshore
+client = longshore.Client()
+client.ready()
+for request in client.requests():
+    client.reply(request, str(int(request.body) ** 2))
 """
 BINARY_VALUE = b"\xff\x00\n"
 
@@ -33,6 +54,7 @@ class Suite(unittest.TestCase):
     command: list[str]
     cluster: Cluster
     sockets: dict[str, Path]
+    token: str
 
     @classmethod
     def setUpClass(cls) -> None:
@@ -44,6 +66,10 @@ class Suite(unittest.TestCase):
             cluster.api(f"PUT /v1/topics/{topic}", {})
         (cluster.dir / "suite").mkdir()
         (cluster.dir / "suite/app.toml").write_text(APP)
+        (cluster.dir / "suite/calc.py").write_text(CALC)
+        (cluster.dir / "suite/calc.py").chmod(0o755)
+        shutil.copy(ROOT / "clients/python/longshore/__init__.py", cluster.dir / "suite/longshore.py")
+        cls.token = cluster.text("token create outside --scope operate").strip()
         cluster.text("app deploy suite")
         cluster.text("flow start suite")
 
@@ -54,11 +80,18 @@ class Suite(unittest.TestCase):
 
         cls.sockets = {worker: find_socket(worker) for worker in ("w1", "w2")}
 
-    def client(self, worker: str = "w1", timeout: float = TIMEOUT, socket: Path | None = None) -> Remote:
-        process = start_driver(self.command, socket or self.sockets[worker], timeout)
+    def client(
+        self, worker: str = "w1", timeout: float = TIMEOUT, socket: Path | None = None, remote: tuple[str, ...] = ()
+    ) -> Remote:
+        process = start_driver(self.command, socket or self.sockets[worker], timeout, *remote)
         self.addCleanup(process.communicate)
         self.addCleanup(process.kill)
         return Remote(process)
+
+    def outside(self, timeout: float = TIMEOUT) -> Remote:
+        """Returns a client of the control nodes. Nothing listens on its first address."""
+        addresses = (f"http://{self.cluster.subnet}.{number}:8138" for number in (9, 3, 2, 1))
+        return self.client(timeout=timeout, remote=(self.token, *addresses))
 
     @contextlib.contextmanager
     def fails(self, code: str, outcome: str = "not_done") -> Iterator[None]:
@@ -164,6 +197,50 @@ class Suite(unittest.TestCase):
                 self.assertEqual(result.returncode != 0, failed)
                 self.cluster.nodes["w1"].restart()
 
+    def test_a_client_outside_drives_the_cluster(self) -> None:
+        cluster = self.outside()
+        cluster.start("suite/calc", instance="calc")
+        self.assertEqual(len(cluster.wait("calc")["tasks"]), 2)
+        self.assertEqual(cluster.request("suite/square", "12"), "144")
+        replies = cluster.map("suite/square", [str(number) for number in range(500)]).collect()
+        self.assertEqual(replies, [str(number**2) for number in range(500)])
+        self.assertEqual(cluster.request("suite/shell", "echo $LONGSHORE_NODE", node="w2"), "w2\n")
+        cluster.start("suite/job", instance="job", on=1)
+        self.assertEqual(cluster.wait("job", until="complete")["tasks"][0]["state"], "complete")
+        self.cluster.text("flow stop job")
+        with self.fails("internal", "done"):
+            cluster.wait("job")
+        with self.stopped("c3"):
+            cluster.put("apps/suite/from-outside", "yes")
+            self.assertEqual(cluster.map("suite/square", ["3"], retries=5).collect(), ["9"])
+        self.assertEqual(self.client().get("from-outside")["value"], "yes")
+
+    def test_a_map_fails_in_place_of_a_failed_job(self) -> None:
+        cluster = self.outside()
+        replies = cluster.map("suite/shell", ["sleep 0.5; echo a", "exit 3", "echo c"])
+        self.assertEqual(replies.next(), "a\n")
+        with self.fails("internal", "done"):
+            replies.next()
+        with self.fails("not_found"):
+            cluster.request("suite/typo")
+
+    def test_a_task_gets_a_large_body_and_learns_of_a_cancellation(self) -> None:
+        task, cluster = self.client(), self.outside()
+        requests = task.requests()
+        with ThreadPoolExecutor() as pool:
+            for size in (65_536, 200_000, 3_000_000):
+                reply = pool.submit(cluster.request, "suite", "x" * size, node="w1")
+                request = requests.next()
+                self.assertFalse(task.is_cancelled({"request": request}))
+                task.reply({"request": request}, request["body"].upper())
+                self.assertTrue(reply.result() == "X" * size)
+            result = pool.submit(self.cluster.run, "request --any --where name=w1 suite --timeout 3s")
+            self.assertTrue(task.is_cancelled({"request": requests.next()}, wait=True))
+            self.assertIn("its task may still be working on it", result.result().stderr)
+
+    def test_an_infinite_timeout_is_allowed(self) -> None:
+        self.client(timeout=float("1e999")).put("patient", "yes")
+
     def ask(self, name: str) -> Any:
         result = self.cluster.run(f"request w1 suite {name}")
         assert f"hello {name}" in result.stdout + result.stderr, result
@@ -217,6 +294,9 @@ class Suite(unittest.TestCase):
             with self.assertRaises(Failure) as caught:
                 self.client(timeout=1).put("price", "5")
             self.assertEqual(caught.exception.outcome, "not_done")
+            # The client's own timeout is longer than the driver waits.
+            with self.assertRaises(Failure):
+                self.client(timeout=2 * TIMEOUT).lock("offline", timeout=1)
         wait_for("the outbox", lambda: "last" in self.records("offline"))
         self.assertEqual(self.records("offline"), ["sale", "last"])
 
@@ -311,6 +391,54 @@ class Suite(unittest.TestCase):
 
 class Python(Suite):
     command = [sys.executable, "-B", str(ROOT / "tests/clients/driver.py")]
+
+    def run_script(self, script: str) -> str:
+        env = os.environ | {"LONGSHORE_SOCKET": str(self.sockets["w1"]), "PYTHONPATH": str(ROOT / "clients/python")}
+        return subprocess.check_output([sys.executable, "-B", "-c", script], env=env, text=True, timeout=TIMEOUT)
+
+    def test_a_client_and_its_errors_cross_a_fork(self) -> None:
+        script = """if True:
+            import longshore, multiprocessing
+            client = longshore.Client()
+            def write(key, revision=None):
+                client.put(key, key, revision=revision)
+                return client.get(key).value.decode()
+            keys = [write("forked")] + [f"forked/{number}" for number in range(100)]
+            with multiprocessing.get_context("fork").Pool(4) as pool:
+                assert pool.map(write, keys, 1) == keys
+                try:
+                    pool.apply(write, ("forked", 0))
+                except longshore.Conflict as error:
+                    print(error.status, error.code, error.outcome)
+        """
+        self.assertEqual(self.run_script(script), "409 conflict not_done\n")
+
+    def test_a_map_yields_the_replies_before_an_error_of_its_bodies(self) -> None:
+        token = self.cluster.text("token create failing-bodies --scope operate")
+        script = f"""if True:
+            import longshore
+            cluster = longshore.Client("http://{self.cluster.subnet}.1:8138", token={token!r})
+            try:
+                for reply in cluster.map("suite/shell", ("echo %d" % (6 // it) for it in (1, 2, 3, 0))):
+                    print(int(reply), end=" ")
+            except ZeroDivisionError:
+                print("error")
+        """
+        self.assertEqual(self.run_script(script), "6 3 2 error\n")
+
+    def test_a_watch_passes_on_the_exception_of_a_signal_handler(self) -> None:
+        script = """if True:
+            import longshore, signal
+            def ring(*_):
+                raise TimeoutError("own")
+            signal.signal(signal.SIGALRM, ring)
+            try:
+                for _ in longshore.Client().watch("silent"):
+                    signal.alarm(1)
+            except TimeoutError as error:
+                print(error)
+        """
+        self.assertEqual(self.run_script(script), "own\n")
 
 
 class JavaScript(Suite):

@@ -1,4 +1,4 @@
-"""Runs examples/dispatcher on three machines with both roles and three workers, and kills one of each."""
+"""Runs examples/dispatcher on three machines with both roles and three workers, and kills a control node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ class Dispatcher(unittest.TestCase):
         self.addCleanup(cluster.__exit__, None)
         # The control node that the test calls.
         self.at = "c1"
-        self.jobs: list[str] = []
         cluster.text("init init --cluster compat --iterations 4096")
         for name in CONTROLS:
             cluster.launch(name, binary, *["--bootstrap=force"] if name == "c1" else [], settings=BOTH_ROLES)
@@ -37,35 +36,29 @@ class Dispatcher(unittest.TestCase):
         wait_for("the control nodes", lambda: cluster.wait_voters(3))
         cluster.text(f"app deploy '{ROOT}/examples/dispatcher'")
         cluster.text("flow start dispatcher/dispatch --name dispatchers --where kind=control")
-        arguments = "--arg job_seconds=0.3 --arg lost_after=5"
-        cluster.text(f"flow start dispatcher/run --name runners --where kind=runner {arguments}")
+        cluster.text("flow start dispatcher/run --name runners --where kind=runner --wait")
 
     def keys(self, prefix: str) -> dict[str, Any]:
         entries = self.cluster.api(f"GET /v1/kv?prefix=apps/dispatcher/{prefix}/", at=self.at)["entries"]
         return {entry["key"].rpartition("/")[2]: json.loads(entry["value"]) for entry in entries}
 
     def submit(self, count: int) -> None:
-        """A job's number is both its id and its input, which `keys` can therefore parse."""
-        for number in range(len(self.jobs), len(self.jobs) + count):
-            self.cluster.api(f"PUT /v1/kv/apps/dispatcher/queue/{number}", str(number), at=self.at)
-            self.jobs.append(str(number))
+        replies = self.cluster.text("map dispatcher --lines", at=self.at, stdin="job\n" * count)
+        self.assertEqual(replies.split(), [hashlib.sha256(b"job").hexdigest()] * count)
 
     def wait_managed_by_owners(self, controls: set[str]) -> dict[str, str]:
         """Waits until each worker's dispatcher is that of its owner, which is one of `controls`."""
 
         def owners() -> dict[str, str]:
             found = {name: self.cluster.api(f"GET /v1/nodes/{name}", at=self.at)["owner_name"] for name in WORKERS}
-            dispatchers = {name: state["dispatcher"] for name, state in self.keys("workers").items()}
+            dispatchers = {name: state["dispatcher"] for name, state in self.keys("workers").items() if name in WORKERS}
             assert dispatchers == found and set(found.values()) <= controls, (dispatchers, found)
             return found
 
         return dict(wait_for("the dispatchers", owners))
 
-    def wait_done(self) -> None:
-        expected = {job: hashlib.sha256(job.encode()).hexdigest() for job in self.jobs}
-        wait_for("the jobs", lambda: {job: it["result"] for job, it in self.keys("done").items()} == expected)
-        wait_for("the last events", lambda: not any(map(self.keys, ("queue", "assigned", "events"))))
-        self.assertEqual(sum(state["finished"] for state in self.keys("workers").values()), len(self.jobs))
+    def wait_events(self, count: int) -> None:
+        wait_for("the events", lambda: sum(state["events"] for state in self.keys("workers").values()) == count)
 
     def guards(self, name: str) -> list[int]:
         data = f"{self.cluster.nodes[name].data}/"
@@ -76,31 +69,12 @@ class Dispatcher(unittest.TestCase):
         for guard in self.guards(name):
             os.kill(guard, signal.SIGKILL)
 
-    def freeze_with_job(self, worker: str) -> Any:
-        """Freezes an idle runner, so that it cannot finish its next job. Returns that job, if it gets one in time."""
-        (guard,) = self.guards(worker)
-        children = "".join(file.read_text() for file in Path(f"/proc/{guard}/task").glob("*/children")).split()
-        (runner,) = (int(pid) for pid in children if "runner.py" in Path(f"/proc/{pid}/cmdline").read_text())
-        os.kill(runner, signal.SIGSTOP)
-        self.submit(6)
-        wait_for("the assignments", lambda: worker in self.keys("assigned") or not self.keys("queue"))
-        job = self.keys("assigned").get(worker)
-        if not job:
-            os.kill(runner, signal.SIGCONT)
-            self.wait_done()
-        return job
-
-    def test_no_job_is_lost_when_a_control_node_and_a_worker_are_killed(self) -> None:
+    def test_each_event_counts_once_when_a_control_node_is_killed(self) -> None:
         owner = self.wait_managed_by_owners(set(CONTROLS))["w1"]
         survivors = set(CONTROLS) - {owner}
         self.at = min(survivors)
-        self.submit(12)
-        wait_for("a result", lambda: self.keys("done"))
+        self.submit(30)
         self.kill_machine(owner)
         self.wait_managed_by_owners(survivors)
-        self.wait_done()
-
-        job = wait_for("a frozen runner with a job", lambda: self.freeze_with_job("w2"))
-        self.kill_machine("w2")
-        self.wait_done()
-        self.assertNotEqual(self.keys("done")[job["id"]]["worker"], "w2")
+        self.submit(30)
+        self.wait_events(60)

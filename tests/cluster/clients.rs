@@ -1,4 +1,4 @@
-//! The Python and JavaScript clients, `examples/dispatcher` and `examples/compose-till`. Most tests are in
+//! The Python and JavaScript clients, `longshore map`, and the examples that use them. Most tests are in
 //! tests/clients.
 
 use crate::harness::apps::{copy_example, wait_logs};
@@ -42,8 +42,18 @@ fn the_clients_install_from_a_package_and_from_git() {
 }
 
 #[test]
-fn the_dispatcher_example_loses_no_job_when_nodes_are_killed() {
+fn the_dispatcher_example_loses_no_event_when_a_control_node_is_killed() {
     run("test_dispatcher");
+}
+
+#[test]
+fn map_hands_out_files_and_lines() {
+    run("test_map.Commands");
+}
+
+#[test]
+fn map_and_its_examples_survive_killed_nodes() {
+    run("test_map.Failures");
 }
 
 #[test]

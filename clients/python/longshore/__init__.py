@@ -1,27 +1,36 @@
-"""A client for the app socket, through which a Longshore task uses keys, locks, topics and requests.
+"""A client for Longshore: for a task through its app socket, and for any other program through a control node's API.
 
-Calls are retried while the worker restarts or the cluster is unreachable, and a retried write takes effect only once.
+Calls are retried while a node restarts or the cluster is unreachable, and a retried write takes effect only once.
 This file is the whole library, so an app can include it as `longshore.py`.
 """
 
 from __future__ import annotations
 
 import base64
+import collections
 import contextlib
+import copy
 import http.client
+import ipaddress
 import json
+import math
 import os
 import random
 import secrets
+import select
 import socket
+import ssl
+import struct
 import threading
 import time
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
-from typing import Any, Literal
-from urllib.parse import quote, urlencode
+import traceback
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypeVar
+from urllib.parse import SplitResult, quote, urlencode, urlsplit
 
 Json = dict[str, Any]
+_T = TypeVar("_T")
 
 _RETRY_STATUSES = (408, 429, 500, 502, 503, 504)
 # The store itself gives these answers, so they hold for all earlier attempts of a write too.
@@ -32,14 +41,47 @@ _IDLE_TIMEOUT_SECONDS = 60.0
 _LOCK_POLL_SECONDS = 0.5
 # A holder trusts only this part of a lease, because its clock may run slower than the leader's.
 _TRUSTED_TTL_FRACTION = 0.9
+# Even `lock(timeout=0)` needs its round trips.
+_MIN_LOCK_SECONDS = 3.0
+_INSTANCE_POLL_SECONDS = 0.2
+# A silent address is given up after this time, if there is another.
+_FAILOVER_SECONDS = 10.0
+# A control node sends a frame of a map every 5 s.
+_MAP_SILENCE_SECONDS = 20.0
+# Sockets take no infinite timeout.
+_MAX_TIMEOUT_SECONDS = 1e6
+# The server closes an idle connection after 30 s, and a NAT may forget it.
+_KEEP_SECONDS = 20.0
+_MAX_KEPT_CONNECTIONS = 32
+# A write's retries are recognized by a log index from shortly before it.
+_INDEX_SECONDS = 1.0
+
+# A frame of a map has its length, its kind and a number. docs/reference/api.md describes them.
+_FRAME_HEAD = struct.Struct(">IBI")
+_JOB, _BEGIN, _DATA, _CREDIT, _DONE, _FAILED, _WANT, _CLOSING = range(1, 9)
+_CHUNK_BYTES = 64 * 1024
+# No job starts while this many, or this much of their replies, wait for an earlier one.
+_MAX_HELD_JOBS = 64 * 1024
+_MAX_HELD_BYTES = 32 * 1024 * 1024
+# A slow iterator of bodies holds back the replies for no longer than this, and its next item.
+_SEND_SECONDS = 0.01
+# A transfer that is silent for this long waits for its job.
+_TRANSFER_PAUSE_SECONDS = 0.2
 
 
 class Error(Exception):
-    """A failed call. If `outcome` is "unknown", a write may have taken effect."""
+    """A failed call. If `outcome` is "unknown", a write or a request may have taken effect."""
+
+    # Set for a request that has failed on a worker, and for a process that has exited.
+    node: str | None = None
+    exit_code: int | None = None
 
     def __init__(self, status: int, code: str, detail: str, outcome: str = "not_done", reason: str = "") -> None:
         super().__init__(detail)
         self.status, self.code, self.outcome, self.reason = status, code, outcome, reason
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.status, self.code, str(self)), self.__dict__
 
 
 class Conflict(Error):
@@ -103,12 +145,25 @@ class Response:
 
 
 class Client:
-    """A thread-safe client. Each call raises `Error` after `timeout` seconds, but a stream reconnects forever."""
+    """A client that threads and forked processes can share.
 
-    def __init__(self, socket_path: str | None = None, *, timeout: float = 60) -> None:
-        self.socket_path = socket_path or os.environ.get("LONGSHORE_SOCKET", "")
-        if not self.socket_path:
-            raise ValueError("LONGSHORE_SOCKET is not set; run this program as a task, or pass the socket's path")
+    Without `address`, it uses the task's app socket. Otherwise it uses the control nodes at one or more URLs, with a
+    `token`. Each call raises `Error` after `timeout` seconds, but a stream reconnects forever.
+    """
+
+    def __init__(
+        self,
+        address: str | Sequence[str] | None = None,
+        *,
+        token: str | None = None,
+        ca_file: str | None = None,
+        timeout: float = 60,
+    ) -> None:
+        address = address or os.environ.get("LONGSHORE_SOCKET")
+        if not address:
+            raise ValueError("LONGSHORE_SOCKET is not set; run this program as a task, or pass an address and a token")
+        addresses = [address] if isinstance(address, (str, os.PathLike)) else address
+        self._server = _Server([os.fspath(it) for it in addresses], token, ca_file)
         self.timeout = timeout
 
     def identity(self) -> Json:
@@ -165,12 +220,14 @@ class Client:
 
     def lock(self, key: str, *, ttl: float = 15, timeout: float | None = None) -> Lock:
         """Waits for a lock, and raises `Conflict` if another holder still has it after `timeout` seconds."""
-        started = time.monotonic()
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         while True:
+            now = time.monotonic()
+            attempt_deadline = min(now + self.timeout, max(deadline, now + _MIN_LOCK_SECONDS))
             with contextlib.suppress(Conflict):
-                if self.get(key) is None:
-                    return Lock(self, key, ttl)
-            if timeout is not None and time.monotonic() >= started + timeout:
+                if self._until(attempt_deadline).get(key) is None:
+                    return Lock(self, key, ttl, attempt_deadline)
+            if time.monotonic() >= deadline:
                 raise Conflict(409, "conflict", f"the lock '{key}' has another holder")
             time.sleep(random.uniform(0, _LOCK_POLL_SECONDS))
 
@@ -228,16 +285,89 @@ class Client:
                 continue
             if response.body:
                 item = response.json()
-                body = item["body"].encode() if "body" in item else base64.b64decode(item.get("body_base64", ""))
+                if item.get("is_large"):
+                    # The request is lost if this fails, and its caller is told so by the reply.
+                    try:
+                        body = self._attempt("GET", f"/v1/requests/{item['id']}/body", b"", {}, math.inf).body
+                    except Error as error:
+                        self.reply(Request(item["id"], item["name"], b""), str(error), failed=True)
+                        continue
+                else:
+                    body = item["body"].encode() if "body" in item else base64.b64decode(item.get("body_base64", ""))
                 yield Request(item["id"], item["name"], body)
 
     def reply(self, request: Request, body: str | bytes, *, failed: bool = False) -> None:
         """Answers a request, unless its caller has stopped waiting. With `failed`, `body` is the error message."""
+        path = f"/v1/requests/{request.id}/reply" + _query(failed="true" if failed else None)
         try:
-            self.call("POST", f"/v1/requests/{request.id}/reply" + _query(failed="true" if failed else None), body)
+            # A long reply is sent at the pace at which the caller receives it.
+            self._until(math.inf).call("POST", path, body)
         except Error as error:
             if error.code != "not_found":
                 raise
+
+    def is_cancelled(self, request: Request, *, wait: bool = False) -> bool:
+        """Returns whether a request's caller has stopped waiting. With `wait`, it waits up to 30 s for that."""
+        path = f"/v1/requests/{request.id}/cancellation" + _query(wait="true" if wait else None)
+        return bool(self.call("GET", path).json()["cancelled"])
+
+    def request(
+        self,
+        name: str,
+        body: str | bytes = b"",
+        *,
+        where: str | None = None,
+        node: str | None = None,
+        task: str | None = None,
+        key: str | None = None,
+    ) -> bytes:
+        """Sends the request `APP` or `APP/NAME` to a worker with a free slot, and returns the reply."""
+        timeout = _duration(self.timeout)
+        query = _query(request=name, where=where, node=node, task=task, key=key, timeout=timeout, wait=timeout)
+        [reply] = _Map(self, query, retries=0).run(iter([body]))
+        return reply
+
+    def map(
+        self,
+        name: str,
+        bodies: Iterable[str | bytes],
+        *,
+        where: str | None = None,
+        retries: int = 0,
+        timeout: float | None = None,
+    ) -> Iterator[bytes]:
+        """Sends one request for each body, and yields the replies in that order. Each may run for `timeout` seconds.
+
+        Raises `Error` in place of the reply of a job that has failed `retries` + 1 times. That cancels the later jobs.
+        """
+        return _Map(self, _query(request=name, where=where, timeout=_duration(timeout)), retries).run(iter(bodies))
+
+    def start(self, flow: str, **options: object) -> Json:
+        """Starts `APP` or `APP/FLOW`, and returns the instance. Options are `instance`, `args`, `on`, `where` and more."""
+        app, _, name = flow.partition("/")
+        path = f"/v1/apps/{quote(app, safe='')}/flows/{quote(name or 'main', safe='')}"
+        return self._write("POST", path, json.dumps(options))
+
+    def wait(
+        self, instance: str, *, until: Literal["ready", "complete"] = "ready", timeout: float | None = None
+    ) -> Json:
+        """Waits until all tasks of an instance are ready or have completed, and returns it. Raises if one has failed."""
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        while True:
+            shown: Json = self.call("GET", "/v1/instances/" + quote(instance, safe="")).json()
+            if "convergence" not in shown:
+                raise Error(403, "forbidden", "a site token cannot wait for a whole instance")
+            reasons = [it["reason"] for it in shown["convergence"]["reasons"]]
+            is_running = any(task["state"] != "complete" for task in shown["tasks"])
+            if shown["wanted"] == "stopped" or {"failed", "change_failed", "rollout_failed"}.intersection(reasons):
+                raise Error(
+                    500, "internal", f"'{instance}' has failed or was stopped; see `longshore flow show`", "done"
+                )
+            if not reasons and not (until == "complete" and is_running):
+                return shown
+            if time.monotonic() >= deadline:
+                raise Error(504, "timeout", f"'{instance}' is not {until} yet")
+            time.sleep(_INSTANCE_POLL_SECONDS)
 
     def events(self, path: str) -> Iterator[tuple[str, Json]]:
         """Yields the name and data of each server-sent event of a route, such as `/v1/partitions`."""
@@ -257,11 +387,14 @@ class Client:
     def call(
         self, method: str, path: str, body: str | bytes = b"", headers: Mapping[str, str] | None = None
     ) -> Response:
-        """Calls any route of the app socket. The request must be safe to repeat."""
+        """Calls any route. The request must be safe to repeat."""
+        return self._retry(lambda timeout: self._attempt(method, path, body, headers or {}, timeout))
+
+    def _retry(self, attempt: Callable[[float], _T]) -> _T:
         deadline, backoff, may_have_applied = time.monotonic() + self.timeout, 0.05, False
         while True:
             try:
-                return self._attempt(method, path, body, headers or {}, max(deadline - time.monotonic(), 0.001))
+                return attempt(max(min(deadline - time.monotonic(), self._server.attempt_seconds), 0.001))
             except Error as error:
                 if may_have_applied and error.status not in _FINAL_STATUSES:
                     error.outcome = "unknown"
@@ -272,24 +405,37 @@ class Client:
             backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
 
     def _until(self, deadline: float) -> Client:
-        return Client(self.socket_path, timeout=deadline - time.monotonic())
+        client = copy.copy(self)
+        client.timeout = deadline - time.monotonic()
+        return client
 
     def _write(self, method: str, path: str, body: str | bytes, headers: Mapping[str, str] | None = None) -> Json:
         """Sends a write with a request id, by which the cluster recognizes its retries."""
         deadline = time.monotonic() + self.timeout
-        # The id needs a recent log index, which only a connected worker has.
+        write_id = {"X-Longshore-Request-Id": _ulid(), "X-Longshore-Since": self._recent_index(deadline)}
+        response = self._until(deadline).call(method, path, body, {**write_id, **(headers or {})})
+        self._server.index = response.headers["X-Longshore-Index"], time.monotonic()
+        return dict(response.json())
+
+    def _recent_index(self, deadline: float) -> str:
+        index, received_at = self._server.index
+        if time.monotonic() < received_at + _INDEX_SECONDS:
+            return index
+        if self._server.is_remote:
+            return self._until(deadline).call("GET", "/readyz").headers["X-Longshore-Index"]
+        # Only a connected worker has a recent one.
         while not (response := self._until(deadline).call("GET", "/v1/self")).json()["connected"]:
             if time.monotonic() + _MAX_BACKOFF_SECONDS >= deadline:
                 raise Error(503, "not_connected", "the worker is not connected to the cluster")
             time.sleep(random.uniform(0, _MAX_BACKOFF_SECONDS / 2))
-        write_id = {"X-Longshore-Request-Id": _ulid(), "X-Longshore-Since": response.headers["X-Longshore-Index"]}
-        return dict(self._until(deadline).call(method, path, body, {**write_id, **(headers or {})}).json())
+        return response.headers["X-Longshore-Index"]
 
     def _lines(self, path: str, headers: Mapping[str, str]) -> Iterator[str]:
         """Yields the complete lines of one response. Returns after a pause if the caller should reconnect."""
         try:
-            with self._open("GET", path, b"", headers, _IDLE_TIMEOUT_SECONDS) as response:
-                yield from (line.decode() for line in response if line.endswith(b"\n"))
+            connection = self._server.open("GET", path, b"", headers, _IDLE_TIMEOUT_SECONDS)
+            with contextlib.closing(connection):
+                yield from (line.decode() for line in iter(connection.read_line, b"") if line.endswith(b"\n"))
         except Error as error:
             if error.status not in _RETRY_STATUSES:
                 raise
@@ -298,45 +444,350 @@ class Client:
     def _attempt(
         self, method: str, path: str, body: str | bytes, headers: Mapping[str, str], timeout: float
     ) -> Response:
-        with self._open(method, path, body, headers, timeout) as response:
-            return Response(response.headers, response.read())
+        connection = self._server.open(method, path, body, headers, timeout)
+        response = Response(connection.response.headers, connection.read(connection.response.read))
+        self._server.keep(connection)
+        return response
 
-    @contextlib.contextmanager
-    def _open(
+
+class _Server:
+    """The addresses of an app socket or of control nodes, and the idle connections to them."""
+
+    def __init__(self, addresses: list[str], token: str | None, ca_file: str | None) -> None:
+        self._arguments = addresses, token, ca_file
+        self.urls = [urlsplit(it) if "://" in it else SplitResult("unix", "", it, "", "") for it in addresses]
+        for url in self.urls:
+            if url.scheme not in ("unix", "http", "https"):
+                raise ValueError(f"{url.geturl()} must start with https://, http:// or unix://")
+            if token and url.scheme == "http" and not _is_loopback(url.hostname or ""):
+                raise ValueError(f"{url.geturl()} would get the token unencrypted; use https://")
+        self.is_remote = "://" in addresses[0]
+        if token and not self.is_remote:
+            raise ValueError(f"'{addresses[0]}' is not the URL of a control node, such as https://HOST:8138")
+        self.headers = {"Authorization": f"Bearer {token.strip()}"} if token else {}
+        self.tls = ssl.create_default_context(cafile=ca_file) if any(it.scheme == "https" for it in self.urls) else None
+        self.attempt_seconds = _FAILOVER_SECONDS if len(self.urls) > 1 else math.inf
+        # A log index, and when it was received.
+        self.index = "", -math.inf
+        self._url = self.urls[0]
+        self._pid = os.getpid()
+        # Threads share this without a lock, which a fork could copy while it is held.
+        self._idle: list[_Connection] = []
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Server, self._arguments
+
+    def open(
         self, method: str, path: str, body: str | bytes, headers: Mapping[str, str], timeout: float
-    ) -> Iterator[http.client.HTTPResponse]:
-        connection, outcome = http.client.HTTPConnection("app"), "not_done"
-        try:
-            connection.sock = socket.socket(socket.AF_UNIX)
-            connection.sock.settimeout(timeout)
-            connection.sock.connect(self.socket_path)
-            outcome = "not_done" if method == "GET" else "unknown"
-            # The worker refuses an oversized body without reading it, and its response says so.
-            with contextlib.suppress(BrokenPipeError):
-                connection.request(method, path, body.encode() if isinstance(body, str) else body, dict(headers))
-            with connection.getresponse() as response:
-                if response.status >= 400:
-                    raise _error(response.status, response.read())
-                yield response
-        except (OSError, http.client.HTTPException) as error:
-            raise Error(503, "unavailable", f"no response from {self.socket_path}: {error}", outcome) from error
-        finally:
+    ) -> _Connection:
+        """Sends a request, and returns its connection once the head of a successful response has arrived."""
+        connection = self.take(None) or _Connection(self, self._url)
+        connection.send(method, path, _to_bytes(body), headers, timeout)
+        if (status := connection.response.status) >= 400:
+            error = _error(status, connection.read(connection.response.read))
+            if status in _RETRY_STATUSES:
+                self.avoid(connection.url)
+            self.keep(connection)
+            raise error
+        return connection
+
+    def avoid(self, url: SplitResult) -> None:
+        if url == self._url:
+            self._url = self.urls[(self.urls.index(url) + 1) % len(self.urls)]
+
+    def keep(self, connection: _Connection) -> None:
+        connection.kept_at = time.monotonic()
+        self._own_idle().append(connection)
+        with contextlib.suppress(IndexError):
+            while len(self._idle) > _MAX_KEPT_CONNECTIONS or self._idle[0].kept_at < connection.kept_at - _KEEP_SECONDS:
+                self._idle.pop(0).close()
+
+    def take(self, map_query: str | None) -> _Connection | None:
+        """Returns an idle connection: a plain one, or one that was upgraded to the map with this query."""
+        for connection in reversed(self._own_idle()[:]):
+            if connection.map_query != map_query:
+                continue
+            try:
+                self._idle.remove(connection)
+            except ValueError:
+                continue
+            if connection.url == self._url and connection.is_usable():
+                return connection
             connection.close()
+        return None
+
+    def _own_idle(self) -> list[_Connection]:
+        # After a fork, the connections belong to the parent.
+        if self._pid != os.getpid():
+            self._pid, self._idle = os.getpid(), []
+        return self._idle
+
+
+class _Connection:
+    """An HTTP connection. Its methods close it and raise `Error` if it breaks."""
+
+    response: http.client.HTTPResponse
+
+    def __init__(self, server: _Server, url: SplitResult) -> None:
+        self._server, self.url, self.kept_at, self._outcome = server, url, 0.0, "not_done"
+        if url.scheme == "https":
+            self._http: http.client.HTTPConnection = http.client.HTTPSConnection(url.netloc, context=server.tls)
+        else:
+            self._http = http.client.HTTPConnection(url.netloc or "localhost")
+        # Set after an upgrade to a map.
+        self.map_query: str | None = None
+        self.wanted = 0
+        self._unparsed = b""
+
+    def send(self, method: str, path: str, body: bytes, headers: Mapping[str, str], timeout: float) -> None:
+        self._outcome, self._http.timeout = "not_done", min(timeout, _MAX_TIMEOUT_SECONDS)
+        self.read(self._connect)
+        self._outcome = "not_done" if method == "GET" or "Upgrade" in headers else "unknown"
+
+        def exchange() -> http.client.HTTPResponse:
+            # The server refuses an oversized body without reading it, and its response says so.
+            with contextlib.suppress(BrokenPipeError):
+                prefix = self.url.path.rstrip("/") if self.url.netloc else ""
+                self._http.request(method, prefix + path, body, {**self._server.headers, **headers})
+            return self._http.getresponse()
+
+        self.response = self.read(exchange)
+
+    def read(self, operation: Callable[[], _T]) -> _T:
+        try:
+            return operation()
+        except BaseException as error:
+            self.close()
+            if not _is_connection_error(error):
+                raise
+            self._server.avoid(self.url)
+            status, code = (
+                (401, "unauthenticated") if isinstance(error, ssl.SSLCertVerificationError) else (503, "unavailable")
+            )
+            raise Error(
+                status, code, f"no response from {self.url.netloc or self.url.path}: {error}", self._outcome
+            ) from error
+
+    def read_line(self) -> bytes:
+        return self.read(self.response.readline)
+
+    def close(self) -> None:
+        self._http.close()
+
+    def __del__(self) -> None:
+        with contextlib.suppress(AttributeError):
+            self.close()
+
+    def is_usable(self) -> bool:
+        if self._http.sock is None or time.monotonic() > self.kept_at + _KEEP_SECONDS:
+            return False
+        try:
+            while self.map_query is not None and self.is_readable():
+                if self.receive_frames():
+                    return False
+        except Error:
+            return False
+        return not self.is_readable()
+
+    def is_readable(self, seconds: float = 0) -> bool:
+        if not hasattr(select, "poll"):
+            return bool(select.select([self._http.sock], [], [], seconds)[0])
+        # Unlike `select`, this takes any descriptor.
+        poll = select.poll()
+        poll.register(self._http.sock, select.POLLIN)
+        return bool(poll.poll(1000 * seconds))
+
+    def start_map(self, query: str) -> None:
+        self.map_query, self._outcome = query, "unknown"
+        self._http.sock.settimeout(_MAP_SILENCE_SECONDS)
+
+    def send_frame(self, kind: int, number: int, payload: bytes) -> None:
+        # The next read fails too, and knows which jobs are lost.
+        with contextlib.suppress(Error):
+            frame = _FRAME_HEAD.pack(len(payload) + 5, kind, number) + payload
+            self.read(lambda: self._http.sock and self._http.sock.sendall(frame))
+
+    def receive_frames(self) -> list[tuple[int, int, bytes]]:
+        """Waits for data, and returns the complete frames about jobs."""
+        data, frames, start = self._unparsed + self.read(self._receive), [], 0
+        while len(data) - start >= _FRAME_HEAD.size:
+            length, kind, number = _FRAME_HEAD.unpack_from(data, start)
+            if (end := start + 4 + length) > len(data):
+                break
+            if kind == _WANT:
+                self.wanted += number
+            else:
+                frames.append((kind, number, data[start + _FRAME_HEAD.size : end]))
+            start = end
+        self._unparsed = data[start:]
+        return frames
+
+    def _receive(self) -> bytes:
+        if self._http.sock is None or not (data := self.response.fp.read1(4 * _CHUNK_BYTES)):
+            raise ConnectionError("the connection was closed")
+        return data
+
+    def _connect(self) -> None:
+        if self._http.sock is None and self.url.scheme == "unix":
+            self._http.sock = socket.socket(socket.AF_UNIX)
+            self._http.sock.settimeout(self._http.timeout)
+            self._http.sock.connect(self.url.path)
+        elif self._http.sock is None:
+            self._http.connect()
+        self._http.sock.settimeout(self._http.timeout)
+
+
+@dataclass
+class _Job:
+    body: bytes
+    retries: int
+    # How much of the body was sent, or None while the job is not running.
+    sent: int | None = None
+    reply: list[bytes] = field(default_factory=list)
+    result: bytes | Error | None = None
+
+
+class _Map:
+    """The caller's end of a map. The control node schedules the jobs, and says how many it takes."""
+
+    def __init__(self, client: Client, query: str, retries: int) -> None:
+        self._client, self._query, self._retries = client, query, retries
+        self._connection: _Connection | None = None
+        # The jobs whose replies have not been yielded, in order.
+        self._jobs: collections.OrderedDict[int, _Job] = collections.OrderedDict()
+        self._repeats: collections.deque[int] = collections.deque()
+        self._count, self._held_bytes, self._has_bodies = 0, 0, True
+        # What the iterator of the bodies has raised.
+        self._error: Exception | None = None
+
+    def run(self, bodies: Iterator[str | bytes]) -> Iterator[bytes]:
+        try:
+            while self._has_bodies or self._jobs:
+                connection = self._connection = self._connection or self._connect()
+                left_at = time.monotonic()
+                is_waiting = self._send_jobs(connection, bodies)
+                is_expecting = not self._catch_up(left_at) and (self._has_bodies or self._jobs)
+                if is_expecting and (is_waiting or connection.is_readable()):
+                    self._receive(connection)
+                while self._jobs and (result := next(iter(self._jobs.values())).result) is not None:
+                    self._jobs.popitem(last=False)
+                    if isinstance(result, Error):
+                        raise result
+                    self._held_bytes -= len(result)
+                    left_at = time.monotonic()
+                    yield result
+                    self._catch_up(left_at)
+            if self._error:
+                raise self._error
+        finally:
+            # Closing the connection cancels the jobs that still run.
+            if self._connection and self._jobs:
+                self._connection.close()
+            elif self._connection:
+                self._client._server.keep(self._connection)
+
+    def _connect(self) -> _Connection:
+        server, headers = self._client._server, {"Connection": "upgrade", "Upgrade": "longshore-map/1"}
+        if not server.is_remote:
+            raise ValueError("requests go to a control node; create a Client with an address and a token")
+        if connection := server.take(self._query):
+            return connection
+        connection = self._client._retry(
+            lambda limit: server.open("POST", "/v1/map" + self._query, b"", headers, limit)
+        )
+        connection.start_map(self._query)
+        return connection
+
+    def _send_jobs(self, connection: _Connection, bodies: Iterator[str | bytes]) -> bool:
+        """Returns whether nothing more can be sent."""
+        deadline = time.monotonic() + _SEND_SECONDS
+        while connection.wanted:
+            if self._repeats:
+                number = self._repeats.popleft()
+            elif len(self._jobs) >= _MAX_HELD_JOBS or self._held_bytes >= _MAX_HELD_BYTES or not self._has_bodies:
+                break
+            else:
+                try:
+                    body = _to_bytes(next(bodies))
+                except Exception as error:
+                    # The replies to the earlier bodies come first.
+                    self._has_bodies, self._error = False, None if isinstance(error, StopIteration) else error
+                    break
+                number, self._count = self._count, (self._count + 1) % 2**32
+                self._jobs[number] = _Job(body, self._retries)
+            job = self._jobs[number]
+            job.sent = _CHUNK_BYTES
+            connection.wanted -= 1
+            connection.send_frame(_BEGIN if len(job.body) > _CHUNK_BYTES else _JOB, number, job.body[:_CHUNK_BYTES])
+            if time.monotonic() > deadline:
+                return False
+        return True
+
+    def _catch_up(self, left_at: float) -> bool:
+        """Gives long bodies and replies as much time as the caller's code has just taken. Returns whether any moved."""
+        away, has_received = time.monotonic() - left_at, False
+        while away > _SEND_SECONDS and time.monotonic() < left_at + 2 * away and self._connection:
+            is_transferring = any(job.reply or len(job.body) > _CHUNK_BYTES for job in self._jobs.values())
+            if not (is_transferring and self._connection.is_readable(min(away, _TRANSFER_PAUSE_SECONDS))):
+                break
+            self._receive(self._connection)
+            has_received = True
+        return has_received
+
+    def _receive(self, connection: _Connection) -> None:
+        try:
+            frames = connection.receive_frames()
+        except Error as error:
+            self._connection = None
+            for number in [number for number, job in self._jobs.items() if job.sent is not None]:
+                self._fail(number, error)
+            return
+        for kind, number, payload in frames:
+            if kind == _CLOSING:
+                self._close(connection, _error(0, payload))
+                return
+            job = self._jobs[number]
+            if kind == _DATA:
+                job.reply.append(payload)
+            elif kind == _DONE:
+                job.result, job.body, job.reply, job.sent = b"".join(job.reply), b"", [], None
+                self._held_bytes += len(job.result)
+            elif kind == _FAILED:
+                self._fail(number, _error(0, payload))
+            elif kind == _CREDIT and job.sent is not None and job.sent < len(job.body) + _CHUNK_BYTES:
+                connection.send_frame(_DATA, number, job.body[job.sent : job.sent + _CHUNK_BYTES])
+                job.sent += _CHUNK_BYTES
+
+    def _fail(self, number: int, error: Error) -> None:
+        job = self._jobs[number]
+        job.retries, job.sent, job.reply = job.retries - 1, None, []
+        if job.retries >= 0:
+            self._repeats.append(number)
+        else:
+            job.result = error
+
+    def _close(self, connection: _Connection, error: Error) -> None:
+        """Puts the error in place of the first reply that is missing."""
+        connection.close()
+        self._connection = None
+        self._jobs[-1] = _Job(b"", 0)
+        for job in self._jobs.values():
+            job.result = error if job.result is None else job.result
 
 
 class Lock:
     """A lock from `Client.lock`, which a thread renews until it is released. Use it in a `with` statement."""
 
-    def __init__(self, client: Client, key: str, ttl: float) -> None:
+    def __init__(self, client: Client, key: str, ttl: float, deadline: float) -> None:
         self._client, self._ttl, self.key = client, ttl, key
         # Set once the lock is lost, which is before anybody else can get it by its expiry.
         self.lost = threading.Event()
         self._released = threading.Event()
         # The fencing number: each holder has a higher one than all earlier holders.
-        self.revision = client.put(key, os.environ.get("LONGSHORE_TASK", ""), revision=0, ttl=ttl)
+        self.revision = client._until(deadline).put(key, os.environ.get("LONGSHORE_TASK", ""), revision=0, ttl=ttl)
         # A transaction with this among its `if` conditions succeeds only while the lock is held.
         self.condition: Json = {"key": key, "revision": self.revision}
-        self._renew(time.monotonic() + client.timeout)
+        self._renew(max(deadline, time.monotonic() + _MIN_LOCK_SECONDS))
         threading.Thread(target=self._keep, daemon=True).start()
 
     def __enter__(self) -> Lock:
@@ -351,7 +802,7 @@ class Lock:
 
     def put(self, key: str, value: str | bytes) -> int:
         """Writes a key, and returns its revision. Raises `Conflict` if the lock is no longer held."""
-        encoded = base64.b64encode(value.encode() if isinstance(value, str) else value).decode()
+        encoded = base64.b64encode(_to_bytes(value)).decode()
         result = self._client.txn(
             {"if": [self.condition], "then": [{"put": key, "value": encoded, "encoding": "base64"}]}
         )
@@ -401,9 +852,35 @@ def _error(status: int, body: bytes) -> Error:
     try:
         problem = json.loads(body)
     except ValueError:
-        problem = {"code": "internal", "detail": f"status {status} from the app socket", "outcome": "unknown"}
+        problem = {"code": "internal", "detail": f"the response has status {status}", "outcome": "unknown"}
     kind = Conflict if problem["code"] == "conflict" and problem["outcome"] == "not_done" else Error
-    return kind(status, problem["code"], problem["detail"], problem["outcome"], problem.get("reason") or "")
+    status = status or problem["status"]
+    error = kind(status, problem["code"], problem["detail"], problem["outcome"], problem.get("reason") or "")
+    error.node, error.exit_code = problem.get("node_name"), problem.get("exit_code")
+    return error
+
+
+def _is_connection_error(error: BaseException) -> bool:
+    """The app's own signal handler may also raise `TimeoutError`, in the middle of a read."""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    is_from_network = frame.f_globals.get("__name__") in (__name__, "http.client", "socket", "ssl")
+    return isinstance(error, (OSError, http.client.HTTPException)) and is_from_network
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def _to_bytes(value: str | bytes) -> bytes:
+    # Unlike `bytes`, a join refuses a number.
+    return value.encode() if isinstance(value, str) else b"".join([value])
+
+
+def _duration(seconds: float | None) -> str | None:
+    return None if seconds is None or seconds == math.inf else f"{math.ceil(seconds * 1000)}ms"
 
 
 def _key_path(key: str) -> str:
