@@ -8,7 +8,7 @@ pub(crate) use topics::{Assignment, Offset, RecordStream, error_code, is_invalid
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use longshore_api::kv::{self, KeyList, KeysQuery};
+use longshore_api::kv::{self, KeyList, KeysQuery, Txn, TxnOp, TxnResult};
 use longshore_api::socket::{self, ReplyQuery};
 use longshore_api::{Call, Client, Code, ErrorKind, Json, Outcome, ProblemReason, ReadQuery, Response, header};
 use serde::de::DeserializeOwned;
@@ -38,6 +38,16 @@ pub(crate) struct WriteId {
     id: u64,
     /// The last Raft log index seen before the write's first attempt, or `None` if no response has carried one.
     since: Option<u64>,
+}
+
+/// The attempts of one write that follows no read. Holds the id of the one whose outcome is unknown.
+#[derive(Default)]
+pub(crate) struct Attempts(Cell<Option<WriteId>>);
+
+impl Attempts {
+    pub(crate) fn may_have_applied(&self) -> bool {
+        self.0.get().is_some()
+    }
 }
 
 /// A value from the key-value store, with its revision.
@@ -77,6 +87,11 @@ pub(crate) fn is_transient(error: &anyhow::Error) -> bool {
 /// Whether the worker has responded that it is not connected to the cluster.
 pub(crate) fn is_offline(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(|SocketError(error)| error.code() == Code::NotConnected)
+}
+
+/// Whether a failed write may have taken effect.
+pub(crate) fn is_unknown(error: &anyhow::Error) -> bool {
+    error.downcast_ref().is_some_and(|SocketError(error)| error.outcome() == Outcome::Unknown)
 }
 
 impl AppSocket {
@@ -139,10 +154,19 @@ impl AppSocket {
         Ok((Some(Entry { value, revision }), stale_seconds))
     }
 
-    pub(crate) async fn put(&self, key: &str, value: Vec<u8>) -> Result<()> {
+    pub(crate) async fn put(&self, key: &str, value: Vec<u8>, attempts: &Attempts) -> Result<()> {
         check_key(key)?;
         let value = Bytes::from(value);
-        Ok(self.execute(|| self.client.call(kv::PUT, [key]).timeout(TRANSFER_TIMEOUT).bytes(value.clone())).await?)
+        let call = || self.client.call(kv::PUT, [key]).timeout(TRANSFER_TIMEOUT).bytes(value.clone());
+        Ok(self.write_once(attempts, async |id| self.execute(|| with_id(call(), id)).await).await?)
+    }
+
+    /// Runs the operations atomically, and returns their results.
+    pub(crate) async fn transact(&self, ops: &[TxnOp], attempts: &Attempts) -> Result<Vec<TxnResult>> {
+        ops.iter().filter_map(|op| op.put.as_ref().or(op.get.as_ref())).try_for_each(|key| check_key(key))?;
+        let txn = Txn { then: ops.to_vec(), ..Txn::default() };
+        let call = || self.client.call(kv::TXN, []).timeout(TRANSFER_TIMEOUT).body(&txn);
+        Ok(self.write_once(attempts, async |id| self.fetch(|| with_id(call(), id)).await).await?.results)
     }
 
     /// Writes or deletes a key if it has not changed since `old` was read. Returns `false` if it has changed.
@@ -178,6 +202,26 @@ impl AppSocket {
     pub(crate) async fn list(&self, prefix: &str, after: &str, consistency: Consistency) -> Result<KeyList> {
         let query = KeysQuery { prefix: prefix.to_owned(), after: Some(after.to_owned()), limit: None, consistency };
         Ok(self.fetch(|| self.client.call(kv::LIST, []).timeout(TRANSFER_TIMEOUT).query(&query)).await?)
+    }
+
+    /// Makes one more attempt of a write. It is a new write only if the cluster has forgotten the earlier attempt.
+    async fn write_once<T>(
+        &self,
+        attempts: &Attempts,
+        write: impl AsyncFn(WriteId) -> Result<T, SocketError>,
+    ) -> Result<T, SocketError> {
+        if let Some(id) = attempts.0.get() {
+            match write(id).await {
+                Err(SocketError(error)) if error.code() == Code::Forgotten => {}
+                result => return result,
+            }
+        }
+        // Only a connected worker has a recent index.
+        let is_connected = self.fetch(|| self.client.call(socket::SELF, [])).await?.connected;
+        let id = WriteId { since: self.index.get().filter(|_| is_connected), ..self.write_id() };
+        let result = write(id).await;
+        attempts.0.set(result.as_ref().is_err_and(|error| error.0.outcome() == Outcome::Unknown).then_some(id));
+        result
     }
 
     /// Sends a request, and decodes its JSON response.
@@ -223,6 +267,10 @@ fn with_write_condition<Q, B, R>(call: Call<Q, B, R>, old: Option<&Entry>, write
         Some(old) => call.header("if-match", &old.revision.to_string()),
         None => call.header("if-none-match", "*"),
     };
+    with_id(call, write)
+}
+
+fn with_id<Q, B, R>(call: Call<Q, B, R>, write: WriteId) -> Call<Q, B, R> {
     let Some(since) = write.since else { return call };
     // Hexadecimal digits are valid in a ULID.
     call.header(header::REQUEST_ID, &format!("{:026X}", write.id)).header(header::SINCE, &since.to_string())

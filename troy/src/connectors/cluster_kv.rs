@@ -1,5 +1,7 @@
-//! `cluster_kv`: accesses the cluster's key-value store. Each event carries a command in `$kv`. Commands run one at a
-//! time, in order.
+//! `cluster_kv`: accesses the cluster's key-value store. Each event carries a command in `$kv`. Replies keep the order
+//! of the commands.
+
+mod batch;
 
 use super::cluster_topic::{CLUSTER_IS_SILENT, upload};
 use super::shared::{local_origin, retry_transient};
@@ -7,12 +9,17 @@ use super::{Connector, ConnectorSettings};
 use crate::event::Port;
 use crate::hub::{Context, Delivery, Outlet};
 use crate::prelude::*;
-use crate::socket::{AppSocket, Consistency, error_code, is_offline, is_transient};
+use crate::socket::{AppSocket, Attempts, Consistency, error_code, is_offline, is_transient};
 use crate::troy::parse_json;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use batch::{MAX_COMMANDS, Waiting};
+use futures_util::future::{Fuse, FusedFuture as _, FutureExt as _};
 use longshore_api::Code;
 use serde::Deserialize;
+use std::cell::Cell;
 use std::fmt;
+use std::mem::take;
+use std::pin::pin;
 use tremor_value::utils::sorted_serialize;
 
 const OPERATIONS: [(&str, Operation); 6] = [
@@ -106,19 +113,40 @@ impl Connector for ClusterKv {
     async fn run(self, context: Context<'_>) -> Result<()> {
         let instance = std::env::var("LONGSHORE_INSTANCE").unwrap_or_else(|_| context.connector().flow.clone());
         let prefix = self.prefix.unwrap_or_else(|| format!("{instance}/{}/", context.connector().alias));
-        let store = Store { context, socket: AppSocket::open().context("cluster_kv")?, prefix };
+        let store = Store {
+            context,
+            socket: AppSocket::open().context("cluster_kv")?,
+            prefix,
+            origin: local_origin("tremor-cluster-kv", None),
+            batch_limit: Cell::new(MAX_COMMANDS),
+        };
         context.set_silence_cause(CLUSTER_IS_SILENT);
-        let origin = local_origin("tremor-cluster-kv", None);
         context.mark_ready();
-        while let Some(delivery) = context.input().next().await {
-            let mut outlet = Outlet::new(context, origin.clone());
-            for element in delivery.unbatch() {
-                outlet = outlet.replying_to(&element.event.watchers);
-                store.deliver(element, &mut outlet).await?;
+        let (mut waiting, mut delivering, mut is_open) = (Waiting::default(), pin!(Fuse::terminated()), true);
+        loop {
+            if delivering.is_terminated() && !waiting.is_empty() {
+                delivering.set(store.deliver_all(take(&mut waiting)).fuse());
+            }
+            let mut next = tokio::select! {
+                result = &mut delivering, if !delivering.is_terminated() => { result?; continue }
+                next = context.input().next(), if is_open && waiting.has_room() => next,
+                else => return Ok(()),
+            };
+            is_open = next.is_some();
+            while let Some(delivery) = next {
+                delivery.unbatch().into_iter().for_each(|element| waiting.push(element));
+                next = if waiting.has_room() { context.input().pop() } else { None };
             }
         }
-        Ok(())
     }
+}
+
+/// What the store has returned for a command of a batch.
+#[derive(Clone)]
+struct Answer {
+    /// The value that was read, if the key exists.
+    value: Option<Value<'static>>,
+    stale_seconds: Option<u64>,
 }
 
 /// Emits the replies to one command.
@@ -156,24 +184,40 @@ struct Store<'a> {
     context: Context<'a>,
     socket: AppSocket,
     prefix: String,
+    origin: EventOriginUri,
+    /// How many commands the next batch may have.
+    batch_limit: Cell<usize>,
 }
 
 impl Store<'_> {
-    /// Executes the key-value command in one event, emits the replies, and acknowledges or fails the event.
-    async fn deliver(&self, Delivery { event, ticket, .. }: Delivery, outlet: &mut Outlet<'_>) -> Result<()> {
+    /// Executes the command in one event unless a batch has, emits the replies, and acknowledges or fails the event.
+    /// Returns whether the command has succeeded.
+    async fn deliver(&self, Delivery { event, ticket, .. }: Delivery, answer: Option<Result<Answer>>) -> Result<bool> {
         let (value, meta) = event.data.parts();
+        let outlet = &mut Outlet::new(self.context, self.origin.clone()).replying_to(&event.watchers);
         let mut replier = Replier { outlet, correlation: meta.get("correlation"), stale_seconds: None };
         let mut is_outage = false;
         let (result, kv_meta) = match Command::parse(meta) {
             Ok(command) => {
                 let kv_meta = literal!({"op": command.name, "key": command.key.to_owned()});
-                let result = self.execute_until_accepted(&command, value, &mut replier).await;
+                let result = match answer {
+                    Some(Ok(answer)) => {
+                        replier.stale_seconds = answer.stale_seconds;
+                        let is_put = command.operation == Operation::Put;
+                        let reply = if is_put { Some(value.clone_static()) } else { answer.value };
+                        replier.send_ok(&command, command.key, reply).await;
+                        Ok(())
+                    }
+                    Some(Err(error)) => Err(error),
+                    None => self.execute_until_accepted(&command, value, &mut replier).await,
+                };
                 is_outage =
                     result.as_ref().is_err_and(|error| is_transient(error) || self.is_refusal(error, &command, value));
                 (result, kv_meta)
             }
             Err(error) => (Err(error), Value::null()),
         };
+        let is_success = result.is_ok();
         match result {
             Ok(()) => ticket.ack(),
             // A failed comparison is a regular result, so it does not count as a dropped event.
@@ -190,7 +234,7 @@ impl Store<'_> {
             Err(error) if is_outage => return Err(error),
             Err(error) => ticket.reject(&error),
         }
-        Ok(())
+        Ok(is_success)
     }
 
     /// Executes a command, and waits while the cluster refuses it, as far as `reconnect` allows.
@@ -248,9 +292,10 @@ impl Store<'_> {
         let reply = match command.operation {
             Operation::Get => self.get(&key, command, replier).await?,
             Operation::Put => {
+                let attempts = Attempts::default();
                 let put = async || {
                     let bytes = sorted_serialize(value)?;
-                    upload(self.context, bytes.len(), self.socket.put(&key, bytes)).await
+                    upload(self.context, bytes.len(), self.socket.put(&key, bytes, &attempts)).await
                 };
                 retry_transient(self.context, put).await?;
                 Some(value.clone_static())

@@ -14,7 +14,7 @@ pub(crate) struct Delivery {
     pub(crate) event: Rc<Event>,
     pub(crate) ticket: Ticket,
     /// The event's approximate memory usage in bytes.
-    pub(super) size: usize,
+    pub(crate) size: usize,
 }
 
 /// The handle with which a sink reports the outcome of a delivery. Dropping it unused fails the event.

@@ -1,8 +1,10 @@
 //! The `cluster_topic` source and `cluster_kv`, against a mock of the worker's app socket.
 
 use crate::harness::{FlowProcess, PASSTHROUGH, connector, main_flow, route_through};
+use longshore_api::kv::REVISION;
 use longshore_api::socket::TaskIdentity;
 use serde_json::{Value, json};
+use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex};
@@ -30,6 +32,8 @@ struct MockState {
     report: Value,
     /// How many calls for keys are refused before the task has its assignment. It can then write all keys but `other`.
     unassigned_calls: u32,
+    keys: HashMap<String, Value>,
+    key_calls: u32,
 }
 
 impl MockWorker {
@@ -62,6 +66,7 @@ impl MockWorker {
 
 impl MockState {
     fn respond(&mut self, method: &str, path: &str, body: Value) -> (u16, Value) {
+        self.key_calls += u32::from(path.starts_with("/v1/kv/"));
         match (method, path) {
             ("GET", "/v1/self") => (200, json!(TaskIdentity::default())),
             ("PUT", "/v1/delivery") => {
@@ -86,14 +91,37 @@ impl MockState {
                 self.unassigned_calls -= 1;
                 problem(403, "forbidden")
             }
-            ("GET", _) if path.starts_with("/v1/kv/") => {
-                (404, json!({"code": "not_found", "detail": "", "outcome": "not_done", "reason": "key_not_found"}))
+            ("POST", "/v1/kv/txn") => self.transact(body["then"].as_array().unwrap()),
+            ("GET", _) if let Some(key) = path.strip_prefix("/v1/kv/") => {
+                let absent =
+                    json!({"code": "not_found", "detail": "", "outcome": "not_done", "reason": "key_not_found"});
+                self.keys.get(key.split('?').next().unwrap()).map_or((404, absent), |value| (200, value.clone()))
             }
             ("PUT", "/v1/kv/other") => problem(403, "forbidden"),
-            ("PUT", _) if path.starts_with("/v1/kv/") => (200, json!({})),
+            ("PUT", _) if let Some(key) = path.strip_prefix("/v1/kv/") => {
+                self.keys.insert(key.to_owned(), body);
+                (200, json!({}))
+            }
             ("POST", "/v1/ready") => (200, json!({})),
             _ => problem(404, "not_found"),
         }
+    }
+
+    fn transact(&mut self, ops: &[Value]) -> (u16, Value) {
+        if ops.iter().any(|op| op["put"] == "other") {
+            return problem(403, "forbidden");
+        }
+        let results = Vec::from_iter(ops.iter().map(|op| {
+            if let Some(key) = op["put"].as_str() {
+                self.keys.insert(key.to_owned(), op["value"].as_str().unwrap().parse().unwrap());
+                return json!({"key": key, "revision": 1, "created": false});
+            }
+            let key = op["get"].as_str().unwrap();
+            self.keys.get(key).map_or(json!({"key": key, "absent": true}), |value| {
+                json!({"key": key, "value": value.to_string(), "encoding": "utf8", "revision": 1, "created_revision": 1})
+            })
+        }));
+        (200, json!({"succeeded": true, "revision": 1, "results": results}))
     }
 
     /// Returns the lines of a read from the offset `from`.
@@ -140,7 +168,7 @@ fn serve(mut stream: &UnixStream, state: &Mutex<MockState>) -> Option<()> {
     let (status, reply) =
         state.lock().unwrap().respond(method, &path, serde_json::from_slice(&body).unwrap_or_default());
     let reply = reply.to_string();
-    write!(stream, "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{reply}", reply.len()).ok()
+    write!(stream, "HTTP/1.1 {status} X\r\nConnection: close\r\n{REVISION}: 1\r\nContent-Length: {}\r\n\r\n{reply}", reply.len()).ok()
 }
 
 #[test]
@@ -180,4 +208,33 @@ fn key_write_waits_for_an_assignment_but_not_for_a_right() {
     let mut flow = FlowProcess::with_env(&[("LONGSHORE_SOCKET", socket.to_str().unwrap())], &statements);
     flow.send("\"first\"\n\"other\"\n\"last\"");
     assert_eq!(flow.wait_events(2), ["first", "last"]);
+}
+
+#[test]
+fn waiting_commands_share_calls_and_keep_their_order_around_a_refused_one() {
+    let worker = MockWorker::start(MockState::default());
+    let ask = r#"define script ask script let $kv = event.kv; event.value end; create script ask;
+        select event from in into ask; select event from ask into out;"#;
+    let statements = [
+        connector("keys", "cluster_kv", r#"config = {"prefix": ""}"#),
+        route_through("io", "commands", ask, "keys"),
+        route_through("keys", "replies", PASSTHROUGH, "io"),
+    ];
+    let socket = worker.dir.path().join("socket");
+    let mut flow = FlowProcess::with_env(&[("LONGSHORE_SOCKET", socket.to_str().unwrap())], &statements);
+    let (mut values, mut lines, mut expected) = (HashMap::new(), Vec::new(), Vec::new());
+    for number in 0..4000 {
+        let key = if number == 1000 { "other".to_owned() } else { format!("k{}", number % 7) };
+        let is_put = number % 10 == 0 && number < 2000;
+        let operation = if is_put { "put" } else { "get" };
+        lines.push(json!({"kv": {operation: key}, "value": number}).to_string());
+        if is_put {
+            values.insert(key.clone(), number);
+        }
+        expected.extend((number != 1000).then(|| json!(values.get(&key))));
+    }
+    flow.send(&lines.join("\n"));
+    assert_eq!(flow.wait_events(expected.len()), expected);
+    let calls = worker.state.lock().unwrap().key_calls;
+    assert!(calls < 1000, "{calls} calls");
 }
