@@ -168,7 +168,12 @@ fn serve(mut stream: &UnixStream, state: &Mutex<MockState>) -> Option<()> {
     let (status, reply) =
         state.lock().unwrap().respond(method, &path, serde_json::from_slice(&body).unwrap_or_default());
     let reply = reply.to_string();
-    write!(stream, "HTTP/1.1 {status} X\r\nConnection: close\r\n{REVISION}: 1\r\nContent-Length: {}\r\n\r\n{reply}", reply.len()).ok()
+    write!(
+        stream,
+        "HTTP/1.1 {status} X\r\nConnection: close\r\n{REVISION}: 1\r\nContent-Length: {}\r\n\r\n{reply}",
+        reply.len()
+    )
+    .ok()
 }
 
 #[test]
