@@ -109,7 +109,8 @@ pub struct Task {
     /// For a worker that sends no verdict: whether an earlier run of this attempt was ready for long enough.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_been_healthy: bool,
-    /// For a task with partitions: whether any of its runs has been ready for more than a moment. Recorded from feature level 14.
+    /// For a task with partitions: whether any of its runs has been ready for more than a moment. Recorded from
+    /// feature level 14.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_worked: bool,
     #[serde(flatten)]
