@@ -47,6 +47,7 @@ post /v1/nodes/{node}/streams
 post /v1/nodes/{node}/shell
 post /v1/tasks/{task}/exec
 post /v1/requests {"nodes":["$NODE"],"app":"echo"}
+post /v1/map ?request=web&node=$NODE
 post /v1/exec {"nodes":["$NODE"],"command":["true"]}
 post /v1/queue {"exec":{"nodes":["$NODE"],"command":["true"]}}
 get /v1/queue
@@ -226,7 +227,7 @@ impl Fixture {
                 continue;
             }
             // curl does not request the protocol upgrade that these routes need.
-            let is_upgrade = ["/streams", "/shell", "{task}/exec"].iter().any(|suffix| path.ends_with(suffix));
+            let is_upgrade = ["/streams", "/shell", "/map", "{task}/exec"].iter().any(|suffix| path.ends_with(suffix));
             let needs_project = path.ends_with("{service}/restart");
             assert_eq!(status, if is_upgrade || needs_project { 400 } else { 200 }, "{context}");
             assert!(["theirs", HIDDEN_ARGUMENT].iter().all(|hidden| !body.contains(hidden)), "{context}");

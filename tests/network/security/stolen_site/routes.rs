@@ -20,6 +20,8 @@ PUT /v1/delivery | 204 /v1/delivery {}
 GET /v1/partitions | 200
 DELETE /v1/partitions/{number} | 204 /v1/partitions/0
 GET /v1/requests | waits
+GET /v1/requests/{id}/body | 404 /v1/requests/11111111111111111111111111/body
+GET /v1/requests/{id}/cancellation | 200 /v1/requests/11111111111111111111111111/cancellation
 POST /v1/requests/{id}/reply | 404 /v1/requests/11111111111111111111111111/reply
 GET /v1/services/{name} | 404 /v1/services/tills
 GET /v1/services/{name}/connect | 404 /v1/services/tills/connect?node=theirs
