@@ -148,8 +148,8 @@ impl Runner {
         Command::Assign(Assignment { instance, revision: line.number("revision", current_revision), moves })
     }
 
-    /// Parses `TASK:STATE[@REVISION][:restarted][:old][:sinceMS][:PARTITION]`. With `old` the task has received no update, and
-    /// with `PARTITION` it still holds that partition.
+    /// Parses `TASK:STATE[@REVISION][:restarted][:old][:sinceMS][:PARTITION]`. With `old` the task has received no
+    /// update, and with `PARTITION` it still holds that partition.
     pub(super) fn status(&self, word: &str) -> TaskStatus {
         let parts: Vec<&str> = word.split(':').collect();
         let task = TaskId(parts[0].to_owned());
