@@ -138,7 +138,7 @@ class Rows:
         from hyperqueue.cluster import WorkerConfig
 
         count = 3000
-        with LocalCluster(server_dir=self.dir / "hq") as peer:
+        with LocalCluster(server_dir=str(self.dir / "hq")) as peer:
             for _ in range(2):
                 peer.start_worker(WorkerConfig(cores=2))
             client = peer.client()
