@@ -63,7 +63,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 pub struct Backlog(Arc<(AtomicUsize, Notify)>);
 
 impl Backlog {
-    /// Waits until more may be queued. Whoever queues data must call this, because a queue never refuses a frame.
+    /// Waits until more may be queued. A producer must call this, because the queue itself is unbounded.
     pub async fn wait_for_room(&self) {
         while !self.has_room() {
             self.wait_for_progress().await;

@@ -24,7 +24,7 @@ const MAX_OUTAGE: Duration = Duration::from_secs(90);
 /// A map without jobs closes its lanes after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// The caller may never repeat a failed job, so only so many are remembered.
+/// Bounds `failed_on`, whose entries stay if the caller does not retry the job.
 const MAX_FAILED_JOBS: usize = 16 * 1024;
 
 type LaneId = u64;

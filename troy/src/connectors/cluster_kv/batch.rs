@@ -19,14 +19,14 @@ pub(super) const MAX_COMMANDS: usize = 8192;
 const MAX_HELD_BYTES: usize = 4 << 20;
 /// An event that is written counts this many times, because a slow line must carry it before the flow can stop.
 const WRITE_WEIGHT: usize = 32;
-/// Half of the requests that a task may have under way.
+/// Half of the requests that a task may have in flight.
 const MAX_CONCURRENT_READS: usize = 64;
 /// The store's limit.
 const MAX_TRANSACTION_OPS: usize = 128;
 /// The worker's heartbeats wait behind a transaction.
 const MAX_TRANSACTION_BYTES: usize = 64 << 10;
 
-/// The events that were taken from the queue while earlier commands are under way.
+/// The events that were taken from the queue while earlier commands are in flight.
 #[derive(Default)]
 pub(super) struct Waiting {
     deliveries: VecDeque<Delivery>,

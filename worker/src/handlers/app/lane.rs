@@ -161,7 +161,7 @@ impl<'a> Lane<'a> {
     }
 
     fn deadline(&self) -> Instant {
-        self.active_at + if self.queue.is_empty() { IDLE_TIMEOUT } else { self.prefetch.patience() }
+        self.active_at + if self.queue.is_empty() { IDLE_TIMEOUT } else { self.prefetch.return_timeout() }
     }
 
     fn on_deadline(&mut self) {

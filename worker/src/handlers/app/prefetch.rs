@@ -10,7 +10,7 @@ use std::time::Duration;
 const MAX_PREFETCH: u32 = 128;
 /// A round trip matters little to a longer job.
 const MAX_SHORT_JOB: Duration = Duration::from_secs(1);
-const MIN_PATIENCE: Duration = Duration::from_millis(100);
+const MIN_RETURN_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(super) struct Prefetch {
@@ -29,8 +29,12 @@ impl Prefetch {
     }
 
     /// How long queued jobs wait for any of them to start.
-    pub(super) fn patience(&self) -> Duration {
-        if self.last_duration < MAX_SHORT_JOB { MIN_PATIENCE.max(2 * self.last_duration) } else { MIN_PATIENCE }
+    pub(super) fn return_timeout(&self) -> Duration {
+        if self.last_duration < MAX_SHORT_JOB {
+            MIN_RETURN_TIMEOUT.max(2 * self.last_duration)
+        } else {
+            MIN_RETURN_TIMEOUT
+        }
     }
 
     pub(super) const fn on_receive(&mut self) {

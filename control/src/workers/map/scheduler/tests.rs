@@ -81,13 +81,13 @@ fn a_repeated_job_waits_for_another_worker() {
 
 #[test]
 fn a_map_waits_for_an_outage_but_not_for_a_broken_app() {
-    for (code, patience) in [(Code::Internal, Duration::ZERO), (Code::NotReady, MAX_OUTAGE)] {
+    for (code, max_outage) in [(Code::Internal, Duration::ZERO), (Code::NotReady, MAX_OUTAGE)] {
         let now = Instant::now();
         let (mut scheduler, _) = start(1, None, now);
         let lane = scheduler.tick(now).unwrap().remove(0);
         scheduler.on_lane_frame(lane.id, failed(Kind::Closing, 0, code), now).unwrap();
-        assert!(patience.is_zero() || scheduler.tick(now + patience / 2).is_ok());
-        assert_eq!(scheduler.tick(now + patience).err().map(|failure| failure.code), Some(code));
+        assert!(max_outage.is_zero() || scheduler.tick(now + max_outage / 2).is_ok());
+        assert_eq!(scheduler.tick(now + max_outage).err().map(|failure| failure.code), Some(code));
     }
 }
 
