@@ -244,6 +244,15 @@ fn corrupt_node_rejoins_from_its_peers() {
         let name = file.file_name().unwrap().to_str().unwrap();
         cluster.controls[follower].wait_log(&["ERROR", "this control node's data is corrupt", name, &old_id]);
         assert!(dir.join(format!("damaged-{old_id}")).exists(), "{corruption}");
+        // The others may still count the old node as a live voter.
+        let new_id = wait_for("the new node to vote", || {
+            let id = std::fs::read_to_string(dir.join("node-id")).map_err(|error| error.to_string())?;
+            let status = cluster.cli(follower).get("/v1/cluster")?;
+            let votes = |member: &Value| member["id"] == id.trim() && member["role"] == "voter";
+            let members = status["members"].as_array();
+            if members.is_some_and(|members| members.iter().any(votes)) { Ok(id) } else { Err(status.to_string()) }
+        });
+        assert_ne!(new_id.trim(), old_id, "{corruption}");
         cluster.wait_voters();
         let key = format!("after/{round}");
         cluster.cli(follower).text(&["kv", "put", &key, corruption]);
