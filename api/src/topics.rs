@@ -1,10 +1,12 @@
 //! Topics, their records and their consumer groups. [`Client::append`](crate::Client::append) sends a batch, and a
 //! [`Reader`] follows a topic, reconnecting as needed.
 
+mod checkpoint;
 mod client;
 mod outbox;
 mod records;
 
+pub use checkpoint::{Checkpoint, NewState, Results, SavedState};
 pub use client::Reader;
 pub use outbox::{Buffered, OutboxBacklog};
 pub use records::{
@@ -47,6 +49,11 @@ routes! {
     /// Commits offsets of a consumer group, creating the group if necessary.
     COMMIT: PUT "/v1/topics/{topic}/groups/{group}", Operate, (crate::Empty, Json<Commit>) -> Json<GroupName>,
         dedup(), app_socket();
+    /// Commits offsets, appends results and stores a state, all or nothing.
+    ///
+    /// Repeating a request has no effect.
+    CHECKPOINT: POST "/v1/topics/{topic}/groups/{group}/checkpoint", Operate, ((), Json<Checkpoint>) -> Json<GroupName>,
+        app_socket();
     /// Gives a consumer group to an app, creating the group if necessary. No other app may then commit for it.
     ASSIGN_GROUP: PUT "/v1/topics/{topic}/groups/{group}/owner", Operate, ((), Json<GroupOwner>) -> Json<GroupName>;
     /// Deletes a consumer group.
@@ -203,6 +210,10 @@ responses! {
         pub lag: u64,
         /// The group's offset in each partition, sorted by partition number.
         pub offsets: Vec<GroupOffset>,
+        /// The states of the group's checkpoints. Only the route of a single group shows them, once the cluster has
+        /// feature level 14.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub states: Option<Vec<SavedState>>,
         /// The id of the topic that the offsets belong to.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub topic_id: Option<u64>,

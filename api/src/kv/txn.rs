@@ -1,6 +1,7 @@
 //! Transactions: a list of conditions, and the operations to run on success or failure.
 
 use super::{Encoding, Entry, KeyDeleted, KeyWritten};
+use crate::Consistency;
 use crate::topics::{Appended, NewRecord, TopicCommitted};
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +17,10 @@ requests! {
         /// The operations to run if any condition fails.
         #[serde(default, rename = "else")]
         pub otherwise: Vec<TxnOp>,
+        /// Only for a transaction that has nothing but `get` operations in `then`. It then reads all keys from one
+        /// state with this consistency, and writes nothing to the log.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub consistency: Option<Consistency>,
     }
 
     /// A condition. Set exactly one of `absent`, `exists`, `revision` and `value`.

@@ -136,6 +136,9 @@ responses! {
         /// Changes whenever an operator commits offsets of one of the topic's groups. Omitted before the first time.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub seeks: u64,
+        /// The topic's time in Unix milliseconds. Once the reader has caught up, no later record has an earlier one.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub time_ms: u64,
     }
 
     /// An error that ended a read early.

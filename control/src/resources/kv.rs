@@ -15,8 +15,8 @@ use longshore_http::kv::Store;
 use longshore_state::{Command, Reply, State, check_txn};
 use longshore_transport::Peer;
 use longshore_wire::kv::{
-    Consistency, KvChange, KvEntry, KvReply, KvRequest, KvResponse, MAX_KEY_BYTES, MAX_LIST_ENTRIES, MAX_VALUE_BYTES,
-    TxnOp, WriteId,
+    Consistency, KvChange, KvEntry, KvReply, KvRequest, KvResponse, MAX_KEY_BYTES, MAX_LIST_ENTRIES, MAX_TXN_BYTES,
+    MAX_TXN_OPS, MAX_VALUE_BYTES, TxnOp, TxnReply, WriteId,
 };
 use longshore_wire::rights::SiteKeys;
 use longshore_wire::worker::TaskKv;
@@ -96,6 +96,7 @@ impl Kv {
         check_request(&request)?;
         match request {
             KvRequest::Get { key, consistency } => Ok(KvReply::Entry(self.read_state(consistency).await?.kv_get(&key))),
+            KvRequest::GetMany { keys, consistency } => get_many(&*self.read_state(consistency).await?, &keys),
             KvRequest::List { prefix, after, limit, consistency } => {
                 let state = self.read_state(consistency).await?;
                 let (entries, more) = state.kv_list_for(self.site_keys.as_ref(), &prefix, after.as_deref(), limit);
@@ -234,6 +235,20 @@ impl Kv {
     }
 }
 
+fn get_many(state: &State, keys: &[String]) -> Result<KvReply, Failure> {
+    let (mut results, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+    for key in keys {
+        let entry = state.kv_get(key);
+        bytes += key.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
+        if bytes > MAX_TXN_BYTES {
+            let message = format!("the transaction would read more than {MAX_TXN_BYTES} bytes; split it");
+            return Err(Failure::new(Code::TooLarge, message));
+        }
+        results.push(KvReply::Entry(entry));
+    }
+    Ok(KvReply::Txn(TxnReply { revision: state.kv_revision(), unmet: None, results }))
+}
+
 fn into_kv_reply(reply: Reply) -> Result<KvReply, Failure> {
     match reply {
         Reply::Kv(reply) => Ok(reply),
@@ -255,6 +270,9 @@ fn add_key_prefix(prefix: &str, request: KvRequest) -> KvRequest {
     let prefixed = |key: String| format!("{prefix}{key}");
     match request {
         KvRequest::Get { key, consistency } => KvRequest::Get { key: prefixed(key), consistency },
+        KvRequest::GetMany { keys, consistency } => {
+            KvRequest::GetMany { keys: keys.into_iter().map(prefixed).collect(), consistency }
+        }
         KvRequest::Put { key, value, lease, expect } => KvRequest::Put { key: prefixed(key), value, lease, expect },
         KvRequest::Delete { key, expect } => KvRequest::Delete { key: prefixed(key), expect },
         KvRequest::List { prefix, after, limit, consistency } => {
@@ -309,6 +327,11 @@ fn strip_key_prefix(prefix: &str, mut reply: KvReply) -> KvReply {
 fn check_request(request: &KvRequest) -> Result<(), Failure> {
     match request {
         KvRequest::Get { key, .. } | KvRequest::Delete { key, .. } => check_key(key),
+        KvRequest::GetMany { keys, .. } if keys.len() > MAX_TXN_OPS => {
+            let message = format!("the transaction reads {} keys; the limit is {MAX_TXN_OPS}", keys.len());
+            Err(Failure::new(Code::TooLarge, message))
+        }
+        KvRequest::GetMany { keys, .. } => keys.iter().try_for_each(|key| check_key(key)),
         KvRequest::Txn(txn) => check_txn(txn),
         KvRequest::Grant { .. } | KvRequest::Renew { .. } | KvRequest::Revoke { .. } | KvRequest::Watch { .. } => {
             Ok(())

@@ -92,6 +92,10 @@ impl<'a> TaskCaller<'a> {
         match request {
             TopicRequest::Append(_) => check(TopicRight::Append),
             TopicRequest::Commit(commit) => self.check_commit(commit),
+            TopicRequest::Checkpoint(checkpoint) => {
+                checkpoint.results.iter().try_for_each(|append| self.check_right(&append.topic, TopicRight::Append))?;
+                self.check_commit(&checkpoint.commit)
+            }
             TopicRequest::Show { group: Some(_), .. } => check(TopicRight::Commit).or_else(|_| check(TopicRight::Read)),
             TopicRequest::Read(_) | TopicRequest::Show { .. } => check(TopicRight::Read),
         }
@@ -150,6 +154,7 @@ impl<'a> TaskCaller<'a> {
         };
         match request {
             KvRequest::Get { key, .. } => read(key),
+            KvRequest::GetMany { keys, .. } => keys.iter().try_for_each(|key| read(key)),
             KvRequest::Put { key, lease, .. } => write(key, *lease),
             KvRequest::Delete { key, .. } => write(key, None),
             KvRequest::List { prefix, .. } | KvRequest::Watch { prefix, .. } if !keys.can_list(prefix) => read(prefix),

@@ -6,9 +6,10 @@ use super::task_caller::{TaskCaller, WriteOrigin};
 use crate::consensus::Group;
 use axum::http::Extensions;
 use longshore_http::topics::Store;
-use longshore_state::{Command, Event, Reply, State, Topic, TopicCommand, check_commit};
+use longshore_state::{Command, Event, Reply, State, Topic, TopicCommand, check_checkpoint, check_commit};
 use longshore_transport::Peer;
 use longshore_wire::kv::{Consistency, WriteId};
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::topic::{Append, EVENTS, Item, Page, Read, Start, TopicReply, TopicRequest, check_records};
 use longshore_wire::worker::{TaskTopic, TopicResponse};
 use longshore_wire::{Code, Failure, RequestId};
@@ -115,6 +116,12 @@ impl Topics {
                     _ => Err(reused_id_failure()),
                 }
             }
+            TopicRequest::Checkpoint(checkpoint) => {
+                check_checkpoint(&checkpoint)?;
+                // A checkpoint has its own id.
+                self.write(None, Command::Topic(TopicCommand::Checkpoint(Box::new(checkpoint)))).await?;
+                Ok(TopicReply::Committed)
+            }
             TopicRequest::Read(read) => {
                 let is_packed = read.packed;
                 let must_redact = read.topic == EVENTS && self.unredacted.is_none();
@@ -130,7 +137,8 @@ impl Topics {
             TopicRequest::Show { topic, consistency, group } => {
                 let state = self.read_state(consistency).await?;
                 let topic = state.topics().find(&topic)?;
-                Ok(TopicReply::Info(group.map_or_else(|| topic.info(), |group| topic.info_of_group(&group))))
+                let of_group = |group: String| topic.info_of_group(&group, state.level() >= SAFE_DEFAULTS);
+                Ok(TopicReply::Info(group.map_or_else(|| topic.info(), of_group)))
             }
         }
     }
@@ -158,7 +166,8 @@ impl Topics {
         let deadline = Instant::now() + KEEPALIVE_INTERVAL;
         // A seek ends the wait, so that an idle consumer notices it at once.
         let seeks = page.seeks;
-        while page.items.is_empty() && page.seeks == seeks && Instant::now() < deadline {
+        let is_same_time = |page: &Page| read.advances.is_none_or(|advances| advances == page.advances);
+        while page.items.is_empty() && page.seeks == seeks && is_same_time(&page) && Instant::now() < deadline {
             let Ok(state) = timeout_at(deadline, self.wait_for_change(&read.topic, &page)).await else { break };
             page = state.read_topic(&read)?;
         }
@@ -189,7 +198,7 @@ impl Topics {
         loop {
             let state = self.group.state();
             if state.topics().get(topic).map(Topic::version)
-                != Some((last_page.id, last_page.appended, last_page.seeks))
+                != Some((last_page.id, last_page.appended, last_page.seeks, last_page.advances))
             {
                 return state;
             }

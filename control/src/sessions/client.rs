@@ -66,6 +66,6 @@ fn audit_fields(request: &KvRequest) -> Option<(&'static str, String)> {
         KvRequest::Grant { .. } => Some(("POST", "leases".to_owned())),
         KvRequest::Renew { lease } => Some(("POST", format!("leases/{lease}/keep"))),
         KvRequest::Revoke { lease } => Some(("DELETE", format!("leases/{lease}"))),
-        KvRequest::Watch { .. } | KvRequest::Get { .. } | KvRequest::List { .. } => None,
+        KvRequest::Watch { .. } | KvRequest::Get { .. } | KvRequest::GetMany { .. } | KvRequest::List { .. } => None,
     }
 }

@@ -15,6 +15,7 @@ use longshore_api::topics::{
     self as api, ConsumerGroup, GroupName, GroupOffset, GroupSeek, PartitionOffsets, TopicSummary,
 };
 use longshore_api::{Empty, ReadQuery};
+use longshore_wire::checkpoint::{Checkpoint, NewState, SavedState};
 use longshore_wire::kv::WriteId;
 use longshore_wire::topic::{
     Append, Commit, CommitOffset, GroupInfo, PartitionInfo, TopicInfo, TopicReply, TopicRequest,
@@ -50,6 +51,7 @@ pub fn routes<S: Store>(store: S, stop: CancellationToken) -> Routes<S> {
         .add(api::SHOW, show)
         .add(api::SHOW_GROUP, show_group)
         .add(api::COMMIT, commit)
+        .add_limited(api::CHECKPOINT, append::MAX_BODY_BYTES, checkpoint)
 }
 
 /// Handles the request that describes one topic.
@@ -83,17 +85,44 @@ async fn show_group<S: Store>(State(store): State<S>, input: Input<2, ReadQuery>
 /// Commits the offsets of a consumer group.
 async fn commit<S: Store>(State(store): State<S>, input: Input<2, Empty, api::Commit>) -> Result<GroupName, Problem> {
     let Input { path: [topic, group], body, parts, .. } = input;
+    let request = TopicRequest::Commit(parse_commit(&topic, &group, body));
+    store.request(write_id(&parts.headers)?, request).await?;
+    Ok(GroupName { topic, group })
+}
+
+async fn checkpoint<S: Store>(
+    State(store): State<S>,
+    input: Input<2, (), api::Checkpoint>,
+) -> Result<GroupName, Problem> {
+    let Input { path: [topic, group], body, .. } = input;
+    let api::Checkpoint { id, commit, states, results, part, more, advance_time } = body;
+    let parse_results = |api::Results { topic, records }| {
+        Ok(Append { topic, records: records.into_iter().map(parse_record).collect::<Result<_, String>>()? })
+    };
+    let states =
+        states.into_iter().map(|api::NewState { partition, previous, state }| NewState { partition, previous, state });
+    let checkpoint = Checkpoint {
+        id,
+        commit: parse_commit(&topic, &group, commit),
+        states: states.collect(),
+        results: results.into_iter().map(parse_results).collect::<Result<_, String>>().map_err(Problem::invalid)?,
+        part,
+        more,
+        advance_time,
+    };
+    store.request(None, TopicRequest::Checkpoint(checkpoint)).await?;
+    Ok(GroupName { topic, group })
+}
+
+fn parse_commit(topic: &str, group: &str, commit: api::Commit) -> Commit {
     let convert = |api::CommitOffset { partition, offset, expect, last_seek }| CommitOffset {
         partition,
         offset,
         expect,
         last_seek,
     };
-    let offsets = body.offsets.into_iter().map(convert).collect();
-    let commit = Commit { topic: topic.clone(), group: group.clone(), offsets, topic_id: body.topic_id, seek: false };
-    let request = TopicRequest::Commit(commit);
-    store.request(write_id(&parts.headers)?, request).await?;
-    Ok(GroupName { topic, group })
+    let offsets = commit.offsets.into_iter().map(convert).collect();
+    Commit { topic: topic.to_owned(), group: group.to_owned(), offsets, topic_id: commit.topic_id, seek: false }
 }
 
 /// Requests a topic's description from the store, at the consistency that the query specifies.
@@ -112,14 +141,16 @@ async fn fetch_info(
 }
 
 /// Converts a consumer group and its offsets to the HTTP API's type.
-fn describe_group(GroupInfo { name, offsets, seeks }: GroupInfo, topic_id: Option<u64>) -> ConsumerGroup {
+fn describe_group(GroupInfo { name, offsets, seeks, states }: GroupInfo, topic_id: Option<u64>) -> ConsumerGroup {
     let lag = offsets.iter().map(|(_, lag)| lag).sum();
     let offsets = (0..).zip(offsets).map(|(partition, (offset, lag))| {
         let seek = seeks.iter().find(|seek| seek.partition == partition);
         let seek = seek.map(|seek| GroupSeek { number: seek.number, offset: seek.offset });
         GroupOffset { partition, offset, lag, seek }
     });
-    ConsumerGroup { name, lag, offsets: offsets.collect(), topic_id }
+    let convert = |SavedState { partition, id, state }| api::SavedState { partition, id, state };
+    let states = states.map(|states| states.into_iter().map(convert).collect());
+    ConsumerGroup { name, lag, offsets: offsets.collect(), states, topic_id }
 }
 
 /// The internal error for a store reply whose kind does not match the request.

@@ -108,5 +108,7 @@ pub use rollouts::{ChangeKind, Rollouts, Stage, resolve_options, unmatched_selec
 pub use secrets::reseal::{KeyRotationCommand, SealedItem};
 pub use secrets::{Sealed, SecretCommand, SecretName, SecretVersion, Secrets};
 pub use services::{MAX_SITE_WORKERS, NotReady, Outlook, ServiceIndex, ServiceProvider, ServiceRequest, ServiceUser};
-pub use topics::{DEFAULT_TOPIC_QUOTA_BYTES, RecordRef, Topic, TopicCommand, Topics, check_commit, partition_of};
+pub use topics::{
+    DEFAULT_TOPIC_QUOTA_BYTES, RecordRef, Topic, TopicCommand, Topics, check_checkpoint, check_commit, partition_of,
+};
 pub use webhooks::{HEARTBEAT_KIND, StoredTarget, Webhook, WebhookCommand, WebhookProgress, WebhookTarget, Webhooks};

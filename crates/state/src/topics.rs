@@ -1,18 +1,20 @@
 //! Topics: append-only lists of records in partitions, with retention, consumer groups and a quota.
 //!
 //! ```text
-//! stored     topics as snapshot records
-//! streams    batches of workers' outboxes, without repeats
-//! read       pages of records, merged across partitions
-//! quota      which appends fit, and who holds the space
-//! events     removal of selected records from the built-in topic
-//! creators   who has created each group, and the share of a site
-//! groups     committed offsets and lag
-//! topic      one topic: chooses partitions, applies retention
-//! partition  chunks by offset, and the gaps that restores have left
-//! chunk      consecutive records in one allocation
+//! stored       topics as snapshot records
+//! streams      batches of workers' outboxes, without repeats
+//! read         pages of records, merged across partitions
+//! quota        which appends fit, and who holds the space
+//! events       removal of selected records from the built-in topic
+//! checkpoints  commits that also append results, and store a consumer's state
+//! creators     who has created each group, and the share of a site
+//! groups       committed offsets and lag
+//! topic        one topic: chooses partitions, applies retention
+//! partition    chunks by offset, and the gaps that restores have left
+//! chunk        consecutive records in one allocation
 //! ```
 
+mod checkpoints;
 mod chunk;
 mod creators;
 mod events;
@@ -24,6 +26,7 @@ mod stored;
 mod streams;
 mod topic;
 
+pub use checkpoints::check_checkpoint;
 pub use chunk::RecordRef;
 pub(crate) use chunk::Stamp;
 pub(crate) use creators::Creator;
@@ -34,6 +37,7 @@ pub use topic::Topic;
 
 use crate::shares::reduced_quota;
 use imbl::OrdMap;
+use longshore_wire::checkpoint::Checkpoint;
 use longshore_wire::kv::MAX_KEY_BYTES;
 use longshore_wire::topic::{
     Append, Commit, EVENTS, MAX_PARTITIONS, NewRecord, OffsetRange, Retention, check_name, check_not_builtin,
@@ -69,6 +73,8 @@ pub enum TopicCommand {
     Delete { topic: String },
     /// Commits a consumer group's offsets.
     Commit(Commit),
+    /// Commits offsets together with results.
+    Checkpoint(Box<Checkpoint>),
     /// Gives a consumer group to an app.
     AssignGroup { topic: String, group: String, app: String },
     /// Deletes a consumer group.

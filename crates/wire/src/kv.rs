@@ -11,7 +11,9 @@ pub const MAX_VALUE_BYTES: usize = 1024 * 1024;
 /// Maximum number of entries in one list reply.
 pub const MAX_LIST_ENTRIES: u32 = 1000;
 /// Maximum number of comparisons in a transaction, and of operations in each of its branches.
-pub const MAX_TXN_OPS: usize = 128;
+pub const MAX_TXN_OPS: usize = 1024;
+/// That limit below level 14.
+pub const MAX_TXN_OPS_BEFORE_14: usize = 128;
 /// Maximum total size of the keys and values in a transaction, and in its reply.
 pub const MAX_TXN_BYTES: usize = 1024 * 1024;
 
@@ -51,6 +53,8 @@ pub struct KvResponse {
 pub enum KvRequest {
     /// Reads a key.
     Get { key: String, consistency: Consistency },
+    /// Reads up to [`MAX_TXN_OPS`] keys from one state, without the log. Reply: [`KvReply::Txn`]. From level 14.
+    GetMany { keys: Vec<String>, consistency: Consistency },
     /// Writes a key. Rejected with [`crate::Code::Conflict`] if `expect` does not hold.
     Put {
         key: String,
@@ -202,6 +206,11 @@ pub struct Txn {
 }
 
 impl Txn {
+    /// The number of entries in the longest of the three lists.
+    pub fn longest_list(&self) -> usize {
+        self.compare.len().max(self.then.len()).max(self.otherwise.len())
+    }
+
     /// The operations of both branches.
     pub fn operations(&self) -> impl Iterator<Item = &TxnOp> {
         self.then.iter().chain(&self.otherwise)

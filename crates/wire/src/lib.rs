@@ -5,6 +5,7 @@
 
 pub mod adoption;
 pub mod app;
+pub mod checkpoint;
 pub mod class;
 pub mod client;
 pub mod codec;

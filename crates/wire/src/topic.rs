@@ -1,6 +1,7 @@
 //! Topics: partitioned, append-only logs of records. [`Retention`], [`Append`], [`Commit`] and [`OffsetRange`] are also
 //! stored on disk.
 
+use crate::checkpoint::{Checkpoint, SavedState};
 use crate::data::is_default;
 use crate::kv::{Consistency, MAX_KEY_BYTES};
 use crate::rights::TopicRight;
@@ -151,6 +152,9 @@ pub struct Read {
     /// Whether the reader accepts [`Page::packed`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub packed: bool,
+    /// The [`Page::advances`] of the previous page. If set, a wait also ends when that changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advances: Option<u64>,
 }
 
 /// The reply to a [`Read`].
@@ -169,6 +173,12 @@ pub struct Page {
     /// The number of the topic's last [`Seek`], in any group.
     #[serde(default, skip_serializing_if = "is_default")]
     pub seeks: u64,
+    /// The topic's time, in Unix milliseconds. No record that is appended later has an earlier one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub time_ms: u64,
+    /// How many checkpoints have advanced the topic's time.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub advances: u64,
     /// Records that follow `items`. They omit the field names, which would take a fifth of a slow link.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub packed: Vec<PackedRecord>,
@@ -283,6 +293,9 @@ pub struct GroupInfo {
     /// The last seek in each partition that has one. Listed only if the request names this group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub seeks: Vec<Seek>,
+    /// The states of the group's checkpoints. Listed only if the request names this group, from level 14.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub states: Option<Vec<SavedState>>,
 }
 
 /// The topic operations that both the API and the app socket offer.
@@ -293,6 +306,8 @@ pub enum TopicRequest {
     Append(Append),
     /// Commits a consumer group's offsets. Reply: [`TopicReply::Committed`].
     Commit(Commit),
+    /// Commits offsets together with results. Reply: [`TopicReply::Committed`].
+    Checkpoint(Checkpoint),
     /// Reads one page of records. Reply: [`TopicReply::Page`].
     Read(Read),
     /// Describes a topic. Reply: [`TopicReply::Info`].
@@ -311,6 +326,7 @@ impl TopicRequest {
         match self {
             Self::Append(Append { topic, .. })
             | Self::Commit(Commit { topic, .. })
+            | Self::Checkpoint(Checkpoint { commit: Commit { topic, .. }, .. })
             | Self::Read(Read { topic, .. })
             | Self::Show { topic, .. } => topic,
         }

@@ -11,11 +11,11 @@
 
 use super::{REVISION, Store, api_entry, unexpected_reply, write_id};
 use crate::topics::{describe_appended, parse_record};
-use crate::{Input, Problem, Reply};
+use crate::{Input, Problem, Reply, convert};
 use axum::extract::State;
-use longshore_api::Json;
 use longshore_api::kv::{self as api, Encoding, KeyAbsent, KeyDeleted, KeyWritten, TxnResponse, TxnResult};
 use longshore_api::topics::TopicCommitted;
+use longshore_api::{Consistency, Json};
 use longshore_wire::kv::{Compare, Condition, KvReply, KvRequest, MAX_TXN_BYTES, Txn, TxnOp, TxnReply};
 use longshore_wire::topic::{Append, Commit, CommitOffset, NewRecord};
 
@@ -28,11 +28,25 @@ pub(super) async fn txn<S: Store>(
     input: Input<0, (), api::Txn>,
 ) -> Result<Reply<Json<TxnResponse>>, Problem> {
     let id = write_id(&input.parts.headers)?;
+    let consistency = input.body.consistency;
     let txn = parse_txn(input.body)?;
     let keys = |ops: &[TxnOp]| ops.iter().map(|op| key_or_topic(op).to_owned()).collect::<Vec<_>>();
     let then = keys(&txn.then);
     let otherwise = keys(&txn.otherwise);
-    let TxnReply { revision, unmet, results } = match store.request(id, KvRequest::Txn(txn)).await? {
+    let is_read =
+        txn.compare.is_empty() && otherwise.is_empty() && txn.then.iter().all(|op| matches!(op, TxnOp::Get { .. }));
+    let request = match consistency {
+        None => KvRequest::Txn(txn),
+        Some(consistency @ (Consistency::Linearizable | Consistency::Local)) if is_read => {
+            KvRequest::GetMany { keys: then.clone(), consistency: convert::consistency(consistency) }
+        }
+        Some(_) => {
+            let message =
+                "`consistency` must be `linearizable` or `local`, and needs a transaction that only gets keys";
+            return Err(Problem::invalid(message));
+        }
+    };
+    let TxnReply { revision, unmet, results } = match store.request(id, request).await? {
         KvReply::Txn(reply) => reply,
         other => return Err(unexpected_reply(&other)),
     };

@@ -56,14 +56,15 @@ impl<S: Store> Feed for RecordFeed<S> {
 
     async fn read(&mut self, request: &Read) -> Result<ReadResult<Read>, Failure> {
         let mut out = Vec::new();
-        let Page { id, appended, items, next, caught_up, seeks, .. } = match self.fetch(request).await {
-            Ok(page) => page,
-            Err(Failure { code, message, outcome }) => {
-                let error = ReadError { code: convert::code(code), message, outcome: convert::outcome(outcome) };
-                write_line(&mut out, &RecordLine::Error { error });
-                return Ok(ReadResult::Last(out.into()));
-            }
-        };
+        let Page { id, appended, items, next, caught_up, seeks, time_ms, advances, .. } =
+            match self.fetch(request).await {
+                Ok(page) => page,
+                Err(Failure { code, message, outcome }) => {
+                    let error = ReadError { code: convert::code(code), message, outcome: convert::outcome(outcome) };
+                    write_line(&mut out, &RecordLine::Error { error });
+                    return Ok(ReadResult::Last(out.into()));
+                }
+            };
         out.reserve(items.len() * 512);
         for item in items {
             self.remaining = self.remaining.saturating_sub(matches!(item, Item::Record(_)).into());
@@ -74,7 +75,7 @@ impl<S: Store> Feed for RecordFeed<S> {
                 next.iter().map(|(number, offset)| format!("{number}:{offset}")).collect::<Vec<_>>().join(",");
             write_line(
                 &mut out,
-                &RecordLine::Progress { progress: ReadProgress { position, caught_up, topic_id: id, seeks } },
+                &RecordLine::Progress { progress: ReadProgress { position, caught_up, topic_id: id, seeks, time_ms } },
             );
         }
         let wait = self.query.follow;
@@ -87,7 +88,11 @@ impl<S: Store> Feed for RecordFeed<S> {
         let topic = request.topic.clone();
         let from = Start::Position(next);
         let partitions = Vec::new();
-        Ok(ReadResult::Next(out.into(), Read { topic, id: Some(id), partitions, from, until, wait, ..*request }))
+        let advances = self.query.progress.then_some(advances);
+        Ok(ReadResult::Next(
+            out.into(),
+            Read { topic, id: Some(id), partitions, from, until, wait, advances, ..*request },
+        ))
     }
 }
 

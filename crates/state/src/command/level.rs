@@ -13,7 +13,7 @@ use crate::secrets::SecretCommand;
 use crate::topics::TopicCommand;
 use crate::webhooks::WebhookCommand;
 use longshore_wire::data::is_default;
-use longshore_wire::kv::TxnOp;
+use longshore_wire::kv::{MAX_TXN_OPS_BEFORE_14, TxnOp};
 use longshore_wire::level::SITE_PROBLEMS;
 use longshore_wire::level::{
     CATCH_UP_WAVES, DURABLE_WORKERS, FIRST, FLEET, HEARTBEATS, MIN_READY, PLANNED_ROLLOUTS, PROBLEMS, SAFE_CHANGES,
@@ -59,7 +59,8 @@ impl Command {
             Self::KeyRotation(_) => longshore_wire::level::SAFE_CHANGES,
             Self::Webhook(command) if command.is_stop() => SAFE_CHANGES,
             Self::Webhook(command) if command.is_sealed() => TASK_CONFIG,
-            Self::Topic(TopicCommand::AssignGroup { .. })
+            Self::Txn(txn) if txn.longest_list() > MAX_TXN_OPS_BEFORE_14 => longshore_wire::level::SAFE_DEFAULTS,
+            Self::Topic(TopicCommand::AssignGroup { .. } | TopicCommand::Checkpoint(_))
             | Self::SetDefaultQuotas(_)
             | Self::HoldDeletions { time_ms: _, jump_ms: _ }
             | Self::ReleaseDeletions => longshore_wire::level::SAFE_DEFAULTS,

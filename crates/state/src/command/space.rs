@@ -32,6 +32,9 @@ impl Command {
                 SpacePriority::Automatic
             }
             Self::Topic(TopicCommand::Create { .. }) => SpacePriority::None,
+            Self::Topic(TopicCommand::Checkpoint(checkpoint)) if checkpoint.part > 0 || !checkpoint.results.is_empty() => {
+                SpacePriority::None
+            }
             Self::Queue(QueueCommand::Add { .. } | QueueCommand::Start { .. }) => SpacePriority::None,
             Self::Topic(_)
             // A queued file is freed when its last target ends.

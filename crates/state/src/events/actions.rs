@@ -49,7 +49,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         | Command::Append(_)
         | Command::GrantLease { .. }
         | Command::RevokeLease { .. }
-        | Command::Topic(TopicCommand::Commit(_)) => DataWrite::from_command(command)?.into_action(reply)?,
+        | Command::Topic(TopicCommand::Commit(_) | TopicCommand::Checkpoint(_)) => DataWrite::from_command(command)?.into_action(reply)?,
 
         Command::SetVoters { desired } => configure("voters", Some(u64::from(*desired))),
         Command::SetWorkerLimit { workers } => configure("worker_limit", workers.map(u64::from)),

@@ -30,6 +30,9 @@ impl DataWrite {
             Command::Topic(TopicCommand::Commit(commit)) => {
                 write(WriteKind::Commit, format!("{}/{}", commit.topic, commit.group))
             }
+            Command::Topic(TopicCommand::Checkpoint(checkpoint)) => {
+                write(WriteKind::Commit, format!("{}/{}", checkpoint.commit.topic, checkpoint.commit.group))
+            }
             Command::Txn(txn) => {
                 let [objects, otherwise] =
                     [&txn.then, &txn.otherwise].map(|ops| ops.iter().filter_map(describe_operation).collect());

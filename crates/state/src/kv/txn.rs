@@ -69,7 +69,7 @@ impl Store {
 /// # Errors
 /// [`Code::TooLarge`] or [`Code::Invalid`], with the limit that was violated.
 pub fn check_txn(txn: &Txn) -> Result<(), Failure> {
-    let longest = txn.compare.len().max(txn.then.len()).max(txn.otherwise.len());
+    let longest = txn.longest_list();
     if longest > MAX_TXN_OPS {
         let message =
             format!("the transaction has {longest} comparisons or operations in one list; the limit is {MAX_TXN_OPS}");

@@ -35,6 +35,9 @@ impl State {
         self.flows.leases().check_fence(task, fence)?;
         match write {
             Command::Topic(TopicCommand::Commit(commit)) => self.flows.leases().check_partition_holder(task, commit),
+            Command::Topic(TopicCommand::Checkpoint(checkpoint)) => {
+                self.flows.leases().check_partition_holder(task, &checkpoint.commit)
+            }
             Command::Txn(txn) => txn.operations().try_for_each(|op| match op {
                 TxnOp::Commit(commit) => self.flows.leases().check_partition_holder(task, commit),
                 _ => Ok(()),

@@ -64,6 +64,11 @@ impl State {
                 self.report_foreign_commit(ctx, writer, commit);
                 Ok(Reply::Done)
             }
+            Command::Topic(TopicCommand::Checkpoint(checkpoint)) => {
+                let reply = self.checkpoint(ctx, checkpoint, Some(writer))?;
+                self.report_foreign_commit(ctx, writer, &checkpoint.commit);
+                Ok(reply)
+            }
             Command::Txn(txn) => {
                 let reply = self.txn(ctx, txn, Some(writer))?;
                 let has_failed = matches!(&reply, Reply::Txn(reply) if reply.unmet.is_some());

@@ -6,6 +6,7 @@ use crate::kv::check_txn;
 use crate::machine::{MAX_ENTRY_REPLY_BYTES, State};
 use crate::outcome::{ApplyContext, Outcome, RANGE_BYTES, Reply};
 use crate::topics::{QuotaRule, Stamp, Topic, TopicCommand, Topics};
+use longshore_wire::checkpoint::Checkpoint;
 use longshore_wire::kv::{KvReply, Txn, TxnOp};
 use longshore_wire::level::SAFE_CHANGES;
 use longshore_wire::topic::Append;
@@ -65,6 +66,34 @@ impl State {
         Ok(Reply::Txn(reply))
     }
 
+    /// Applies a checkpoint atomically.
+    pub(super) fn checkpoint(
+        &mut self,
+        ctx: ApplyContext,
+        checkpoint: &Checkpoint,
+        writer: Option<&Writer>,
+    ) -> Outcome {
+        let node = writer.map(|writer| self.nodes().node_name(writer.node));
+        let stamp = Stamp::new(ctx.now_ms, node.as_deref());
+        let is_narrow = |topic: &str| is_narrow(&self.flows, writer, topic);
+        let source = &checkpoint.commit.topic;
+        let mut topics = self.topics.clone();
+        topics.checkpoint(
+            checkpoint,
+            is_narrow(source),
+            |topics, commit| topics.commit_as(commit, self.creator(writer).as_ref(), is_narrow(source)),
+            |topics, append| {
+                let rule = if is_narrow(&append.topic) { QuotaRule::WithShare } else { self.quota_rule() };
+                topics.append(append, stamp, rule).map(drop)
+            },
+        )?;
+        if checkpoint.advance_time {
+            topics.advance_time(source, ctx.now_ms)?;
+        }
+        self.topics = topics;
+        Ok(Reply::Done)
+    }
+
     /// The reply budget that remains after the largest reply that this append can produce.
     fn budget_after_append(&self, reply_budget: usize, append: &Append) -> Result<usize, Failure> {
         let partitions = self.topics.get(&append.topic).map_or(0, |topic| topic.partitions() as usize);
@@ -91,6 +120,7 @@ impl State {
                 let creator = self.creator(None);
                 self.topics.commit_as(commit, creator.as_ref(), false)
             }
+            TopicCommand::Checkpoint(checkpoint) => return self.checkpoint(ctx, checkpoint, None),
             TopicCommand::AssignGroup { topic, group, app } => self.topics.assign_group(topic, group, app),
             TopicCommand::DeleteGroup { topic, group } => self.topics.delete_group(topic, group),
             TopicCommand::Expire { topic } => {

@@ -30,6 +30,7 @@ impl Topics {
         self.modify(name, |topic| {
             let committed = topic.groups.entry(group.as_str().into()).or_default();
             committed.extend(offsets.iter().map(|entry| (entry.partition, entry.offset)));
+            topic.checkpoints.clear(group, offsets.iter().map(|entry| entry.partition));
             if *seek && !offsets.is_empty() {
                 topic.record_seek(group, offsets);
             }
@@ -43,6 +44,7 @@ impl Topics {
             let missing = || Failure::new(Code::NotFound, format!("topic '{name}' has no group '{group}'"));
             topic.groups.remove(group).ok_or_else(missing)?;
             topic.last_seeks.remove(group);
+            topic.checkpoints.clear(group, 0..topic.partitions());
             topic.creators.remove(group);
             topic.foreign_commits.remove(group);
             topic.trim_consumed(0..topic.partitions());
@@ -66,9 +68,11 @@ impl Topic {
         self.describe(self.groups.keys().map(|name| self.describe_group(name)).collect())
     }
 
-    /// Like [`Topic::info`], but lists only this group, if it exists, and includes its seeks.
-    pub fn info_of_group(&self, name: &str) -> TopicInfo {
-        let describe = |_| GroupInfo { seeks: self.seeks_of(name), ..self.describe_group(name) };
+    /// Like [`Topic::info`], but lists only this group, if it exists, and includes its seeks. `with_states` tells the
+    /// consumer that the cluster takes checkpoints.
+    pub fn info_of_group(&self, name: &str, with_states: bool) -> TopicInfo {
+        let states = with_states.then(|| self.checkpoints.states_of(name).cloned().collect());
+        let describe = |_| GroupInfo { seeks: self.seeks_of(name), states, ..self.describe_group(name) };
         self.describe(self.groups.get(name).map(describe).into_iter().collect())
     }
 
@@ -113,7 +117,7 @@ impl Topic {
             let offset = self.committed(name, *number).unwrap_or_else(|| partition.start());
             (offset, partition.lag(offset))
         });
-        GroupInfo { name: name.to_owned(), offsets: offsets.collect(), seeks: Vec::new() }
+        GroupInfo { name: name.to_owned(), offsets: offsets.collect(), seeks: Vec::new(), states: None }
     }
 
     /// Records that the group's running consumers must continue at these offsets.

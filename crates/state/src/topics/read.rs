@@ -75,6 +75,8 @@ impl Topic {
             next,
             caught_up,
             seeks: self.seeks,
+            time_ms: self.last_ms,
+            advances: self.advances,
             packed: Vec::new(),
             packed_nodes: Vec::new(),
         })

@@ -1,6 +1,7 @@
 //! Converts topics to and from snapshot records. Records are repacked, so the bytes do not depend on the chunking in
 //! memory.
 
+use super::checkpoints::CheckpointRecord;
 use super::chunk::Chunk;
 use super::streams::Stream;
 use super::{Creator, Topic, Topics};
@@ -29,6 +30,8 @@ pub(crate) enum TopicRecord {
     },
     /// The progress of one stream of a worker's outbox. From level 9.
     Stream { topic: String, id: RequestId, stream: Stream },
+    /// A state or a staged part of a group's checkpoints. From level 14.
+    Checkpoint { topic: String, record: CheckpointRecord },
 }
 
 /// A topic's settings, counters and consumer groups in a snapshot, without its records.
@@ -51,6 +54,8 @@ pub(crate) struct StoredTopic {
     /// The number of the last seek in any group.
     #[serde(default, skip_serializing_if = "is_default")]
     seeks: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    advances: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -92,7 +97,10 @@ impl Topics {
                 id,
                 stream,
             });
-            std::iter::once(TopicRecord::Topic(topic.into())).chain(records).chain(streams)
+            let checkpoints = topic.checkpoints.snapshot();
+            let checkpoints =
+                checkpoints.map(|record| TopicRecord::Checkpoint { topic: topic.name().to_owned(), record });
+            std::iter::once(TopicRecord::Topic(topic.into())).chain(records).chain(streams).chain(checkpoints)
         });
         self.quota.map(TopicRecord::Quota).into_iter().chain(topics)
     }
@@ -103,6 +111,9 @@ impl Topics {
             TopicRecord::Quota(bytes) => self.quota = Some(bytes),
             TopicRecord::Stream { topic, id, stream } => {
                 drop(self.modify(&topic, |topic| topic.streams.insert(id, stream)))
+            }
+            TopicRecord::Checkpoint { topic, record } => {
+                drop(self.modify(&topic, |topic| topic.checkpoints.insert(record)))
             }
             TopicRecord::Topic(stored) => self.insert(stored.into()),
             TopicRecord::Records { topic, partition, offset, data } => {
@@ -115,7 +126,7 @@ impl Topics {
 
 impl From<&Topic> for StoredTopic {
     fn from(topic: &Topic) -> Self {
-        let Topic { id, keep, appended, round_robin, last_ms, existed_by, seeks, .. } = *topic;
+        let Topic { id, keep, appended, round_robin, last_ms, existed_by, seeks, advances, .. } = *topic;
         let partitions = topic
             .partitions
             .values()
@@ -130,20 +141,32 @@ impl From<&Topic> for StoredTopic {
         let name = topic.name().to_owned();
         let partitions = partitions.collect();
         let groups = groups.collect();
-        Self { id, name, keep, appended, round_robin, last_ms, existed_by, partitions, groups, seeks }
+        Self { id, name, keep, appended, round_robin, last_ms, existed_by, partitions, groups, seeks, advances }
     }
 }
 
 impl From<StoredTopic> for Topic {
     fn from(stored: StoredTopic) -> Self {
-        let StoredTopic { id, name, keep, appended, round_robin, last_ms, existed_by, partitions, groups, seeks } =
-            stored;
+        let StoredTopic {
+            id,
+            name,
+            keep,
+            appended,
+            round_robin,
+            last_ms,
+            existed_by,
+            partitions,
+            groups,
+            seeks,
+            advances,
+        } = stored;
         let mut topic = Self::new(id, &name, u32::try_from(partitions.len()).unwrap_or(1), keep);
         topic.appended = appended;
         topic.round_robin = round_robin;
         topic.last_ms = last_ms;
         topic.existed_by = existed_by;
         topic.seeks = seeks;
+        topic.advances = advances;
         for (number, StoredPartition { end, gaps }) in (0..).zip(partitions) {
             topic.modify_partition(number, |partition| {
                 partition.end = end;

@@ -1,5 +1,6 @@
 //! One topic: chooses the partition of each record, and applies retention by count, size and age.
 
+use super::checkpoints::Checkpoints;
 use super::chunk::{Chunk, RecordRef, Stamp};
 use super::creators::{Creator, ForeignCommits};
 use super::partition::Partition;
@@ -29,7 +30,7 @@ pub struct Topic {
     pub(super) appended: u64,
     /// The partition of the next record without a key.
     pub(super) round_robin: u32,
-    /// The timestamp of the last append, in Unix milliseconds.
+    /// The topic's time: that of the last append, or of a checkpoint that has advanced it. In Unix milliseconds.
     pub(super) last_ms: u64,
     /// A `seq`, and a time by which the records before it existed. It stands in for their timestamps while those are in
     /// the future. From feature level 14.
@@ -45,6 +46,9 @@ pub struct Topic {
     pub(super) last_seeks: OrdMap<Arc<str>, OrdMap<u32, Seek>>,
     /// The number of the last seek in any group; 0 before the first.
     pub(super) seeks: u64,
+    pub(super) checkpoints: Checkpoints,
+    /// How many checkpoints have advanced the topic's time.
+    pub(super) advances: u64,
     /// How far the streams of workers' outboxes have been delivered.
     pub(super) streams: Streams,
     /// The `seq` and partition number of each partition's oldest record.
@@ -92,9 +96,10 @@ impl Topic {
         self.appended
     }
 
-    /// Returns the topic's id, and its numbers of appended records and of seeks. Readers wait for a change of these.
-    pub const fn version(&self) -> (u64, u64, u64) {
-        (self.id, self.appended, self.seeks)
+    /// Returns the topic's id, and its numbers of appended records, of seeks and of advances of its time. Readers wait
+    /// for a change of these.
+    pub const fn version(&self) -> (u64, u64, u64, u64) {
+        (self.id, self.appended, self.seeks, self.advances)
     }
 
     /// Iterates over a partition's stored records from offset `from` on. Does not report gaps.
@@ -163,6 +168,8 @@ impl Topic {
             foreign_commits: OrdMap::new(),
             last_seeks: OrdMap::new(),
             seeks: 0,
+            checkpoints: Checkpoints::default(),
+            advances: 0,
             streams: Streams::new(),
             oldest: OrdSet::new(),
             records: 0,
@@ -194,12 +201,16 @@ impl Topic {
         Ok(partition)
     }
 
-    /// Appends records to their partitions, applies retention by count or size, and returns their offsets.
-    pub(super) fn append(&mut self, records: &[NewRecord], stamp: Stamp<'_>) -> Vec<OffsetRange> {
-        let Stamp { now_ms, written_ms, node } = stamp;
+    pub(super) const fn advance_time(&mut self, now_ms: u64) {
         if now_ms > self.last_ms || self.last_ms - now_ms > CLOCK_SKEW_MS {
             self.last_ms = now_ms;
         }
+    }
+
+    /// Appends records to their partitions, applies retention by count or size, and returns their offsets.
+    pub(super) fn append(&mut self, records: &[NewRecord], stamp: Stamp<'_>) -> Vec<OffsetRange> {
+        let Stamp { now_ms, written_ms, node } = stamp;
+        self.advance_time(now_ms);
         let time_ms = self.last_ms;
         let mut placed: Vec<_> = records
             .iter()

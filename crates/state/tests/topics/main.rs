@@ -1,6 +1,7 @@
 //! Tests of topics in the state machine.
 #![allow(clippy::unwrap_used)]
 
+mod checkpoints;
 mod model;
 mod quota;
 mod rules;

@@ -21,7 +21,7 @@ fn a_consumer_cannot_commit_until_it_has_followed_a_seek() {
     fixture.restart();
 
     assert_eq!(fixture.change(guarded(10, 0)).unwrap_err().code, Code::Conflict);
-    let group = fixture.state.topics().find("t").unwrap().info_of_group("g").groups.remove(0);
+    let group = fixture.state.topics().find("t").unwrap().info_of_group("g", false).groups.remove(0);
     assert_eq!((group.offsets, group.seeks), (vec![(0, 8)], vec![Seek { partition: 0, number: 1, offset: 2 }]));
     assert_eq!(fixture.state.read_topic(&Read { topic: "t".into(), ..Read::default() }).unwrap().seeks, 1);
     fixture.change(guarded(5, 1)).unwrap();

@@ -31,13 +31,14 @@ GET /v1/kv | 200 /v1/kv | 200 /v1/kv?prefix=sites/ | 403 /v1/kv?prefix=sites/bon
 GET /v1/kv/{*key} | 200 /v1/kv/price | 403 /v1/kv/sites/bonn/cash | 403 /v1/kv/sites/bonn/cash?consistency=cached
 PUT /v1/kv/{*key} | 403 /v1/kv/price 0 | 403 /v1/kv/sites/bonn/cash 0 | 403 /v1/kv/sites/ulm 0 | 200 /v1/kv/sites/ulm/a?lease=1h 0 | 403 /v1/kv/sites/ulm/a?lease=$LEASE 0
 DELETE /v1/kv/{*key} | 403 /v1/kv/price | 403 /v1/kv/sites/bonn/cash | 200 /v1/kv/sites/ulm/a
-POST /v1/kv/txn | 403 /v1/kv/txn {"then":[{"get":"sites/bonn/cash"}]} | 403 /v1/kv/txn {"else":[{"delete":"price"}]} | 403 /v1/kv/txn {"if":[{"key":"sites/bonn/cash","exists":true}]} | 403 /v1/kv/txn {"then":[{"commit":"sales","group":"billing","partition":0,"offset":1}]} | 200 /v1/kv/txn {"then":[{"append":"sales","value":"a"}]}
+POST /v1/kv/txn | 403 /v1/kv/txn {"then":[{"get":"price"},{"get":"sites/bonn/cash"}],"consistency":"local"} | 403 /v1/kv/txn {"then":[{"get":"sites/bonn/cash"}]} | 403 /v1/kv/txn {"else":[{"delete":"price"}]} | 403 /v1/kv/txn {"if":[{"key":"sites/bonn/cash","exists":true}]} | 403 /v1/kv/txn {"then":[{"commit":"sales","group":"billing","partition":0,"offset":1}]} | 200 /v1/kv/txn {"then":[{"append":"sales","value":"a"}]}
 POST /v1/leases/{lease}/keep | 403 /v1/leases/$LEASE/keep
 GET /v1/kv/watch | 200 /v1/kv/watch?prefix=sites/ | 403 /v1/kv/watch?prefix=sites/bonn/
 GET /v1/topics/{topic} | 403 /v1/topics/sales
 GET /v1/topics/{topic}/records | 403 /v1/topics/sales/records | 403 /v1/topics/events/records
 POST /v1/topics/{topic}/records | 200 /v1/topics/sales/records a | 202 /v1/topics/sales/records?buffer=true a | 403 /v1/topics/prices/records a | 403 /v1/topics/prices/records?buffer=true a
 GET /v1/topics/{topic}/groups/{group} | 403 /v1/topics/sales/groups/billing
+POST /v1/topics/{topic}/groups/{group}/checkpoint | 403 /v1/topics/sales/groups/billing/checkpoint {"id":1,"commit":{"offsets":[{"offset":1}]},"states":[{"partition":0,"state":""}]}
 PUT /v1/topics/{topic}/groups/{group} | 403 /v1/topics/sales/groups/billing {"offsets":[{"partition":0,"offset":1}]}"#;
 
 fn text_of(response: &HttpResponse) -> String {

@@ -155,6 +155,13 @@ impl CacheTable {
             (KvRequest::Get { key, consistency }, KvReply::Entry(entry)) => {
                 update(self, key, entry.as_ref(), None, if_linearizable(consistency));
             }
+            (KvRequest::GetMany { keys, consistency }, KvReply::Txn(reply)) => {
+                for (key, result) in keys.iter().zip(&reply.results) {
+                    if let KvReply::Entry(entry) = result {
+                        update(self, key, entry.as_ref(), Some(reply.revision), if_linearizable(consistency));
+                    }
+                }
+            }
             (KvRequest::Put { key, value, lease, .. }, reply) => {
                 let entry = self.entry_after_put(scope, (key, value, *lease), reply);
                 update(self, key, entry.as_ref(), None, Some(sent_at));
