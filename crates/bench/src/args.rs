@@ -144,7 +144,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "DIR")]
         data: Option<PathBuf>,
     },
-    /// Throughput of a Troy flow with and without a topic. Needs longshore-flow in the same directory as longshore
+    /// Throughput of Troy flows through a topic, with keys, and with windows. Needs longshore-flow in the same directory as longshore
     Troy,
     /// `longshore apply` of an unchanged file, compared with `flow list`
     Apply {

@@ -156,6 +156,17 @@ impl Cluster {
         self.start_worker(name, &config, control, namespace).await
     }
 
+    /// Like [`Self::add_worker`], but the worker dials `relay`, which forwards to the only control node.
+    pub(crate) async fn add_worker_behind(
+        &mut self,
+        name: &str,
+        transport: Transport,
+        relay: SocketAddr,
+    ) -> anyhow::Result<NodeId> {
+        let config = self.config(name, "worker", (transport, relay));
+        self.start_worker(name, &config, relay, None).await
+    }
+
     /// Like [`Self::add_worker_with_config`], but the worker has a credential that only it can use.
     pub(crate) async fn add_worker_with_own_credential(
         &mut self,
