@@ -5,6 +5,7 @@
 mod bad_lines;
 mod cached_reads;
 mod deployment;
+mod exactly_once;
 #[path = "../harness/lib.rs"]
 mod harness;
 mod outage;

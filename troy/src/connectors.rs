@@ -41,6 +41,8 @@ use std::rc::Rc;
 trait Connector: Sized + 'static {
     /// Whether the connector's output events are replies to its input events.
     const EMITS_REPLIES: bool = false;
+    /// Whether the checkpoint of a vnode writes the events that this sink gets from it.
+    const IS_TOPIC: bool = false;
     /// Whether the connector supports the `reconnect` setting, through [`Context::retry`] or
     /// [`Context::open_with_retry`].
     const SUPPORTS_RECONNECT: bool = false;
@@ -99,6 +101,7 @@ type RunFn = Box<dyn for<'a> FnOnce(Context<'a>) -> LocalBoxFuture<'a, Result<()
 /// A type-erased connector that is ready to run.
 pub(crate) struct PreparedConnector {
     pub(crate) emits_replies: bool,
+    pub(crate) is_topic: bool,
     pub(crate) inputs: InputPorts,
     pub(crate) input_obstacle: Option<String>,
     pub(crate) run: RunFn,
@@ -134,7 +137,7 @@ fn prepare<C: Connector>(settings: &ConnectorSettings) -> Result<PreparedConnect
     } else {
         Box::new(|context| Box::pin(connector.run(context)))
     };
-    Ok(PreparedConnector { emits_replies: C::EMITS_REPLIES, inputs, input_obstacle, run })
+    Ok(PreparedConnector { emits_replies: C::EMITS_REPLIES, is_topic: C::IS_TOPIC, inputs, input_obstacle, run })
 }
 
 /// Returns the constructor for a connector type such as `file`, or an error that lists the known types.

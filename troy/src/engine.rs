@@ -22,8 +22,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use tremor_common::time::nanotime;
 
-/// How often windows and batches check for timeouts. Tremor uses the same interval.
-pub(crate) const TICK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often windows and batches check for timeouts.
+pub(crate) const TICK_INTERVAL: Duration = Duration::from_nanos(crate::operators::TICK_INTERVAL_NS);
 /// The delay before polling the worker for requests after an error.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -1,7 +1,9 @@
 //! Events and their ids.
 
+mod trace;
 mod watchers;
 
+pub(crate) use trace::{RecordId, Trace};
 pub(crate) use watchers::{Outcome, Position, Receipt, Watcher, Watchers};
 
 use crate::prelude::*;
@@ -31,6 +33,11 @@ impl Event {
         Self { id, data, ingest_ns, origin: None, batch: None, watchers: Watchers::default() }
     }
 
+    /// The time at which windows and batches count the event.
+    pub(crate) fn time_ns(&self) -> u64 {
+        self.watchers.trace.map_or(self.ingest_ns, |trace| trace.time_ns)
+    }
+
     /// Value and metadata of this event, or of each event in a batch.
     pub(crate) fn elements(&self) -> impl Iterator<Item = (&Value<'_>, &Value<'_>)> {
         let list = self.batch_elements();
@@ -46,7 +53,11 @@ impl Event {
             Some(_) => &[],
             None => std::slice::from_ref(&self.watchers),
         };
-        known.iter().cloned().chain(std::iter::repeat_with(Watchers::default))
+        let elements = known.iter().cloned().chain(std::iter::repeat_with(Watchers::default));
+        elements.map(|mut watchers| {
+            watchers.flight.clone_from(&self.watchers.flight);
+            watchers
+        })
     }
 
     /// The elements of a batch. `None` if a script has changed the batch's structure; it then counts as one event.

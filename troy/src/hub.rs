@@ -16,6 +16,7 @@ mod ledger;
 mod metrics;
 mod outlet;
 mod queue;
+mod reach;
 mod refusals;
 mod retry;
 mod stall;
@@ -35,7 +36,7 @@ pub(crate) use stall::StallTimer;
 pub(crate) use ticket::{Delivery, Ticket};
 pub(crate) use traffic::{SentBytes, Traffic};
 pub(crate) use unacked::{SendQueueGauge, TicketBatch, UnackedEvents, attach_gauge};
-pub(crate) use vnode::{Clock, Vnode};
+pub(crate) use vnode::{PendingResults, Results, SinkResults, Vnode};
 
 use crate::event::{Event, Outcome, Port, Pressure, VnodeId};
 use crate::operators::DrainMode;
@@ -49,6 +50,7 @@ use std::rc::Rc;
 use std::time::Instant;
 use tokio::sync::{Notify, watch};
 use tremor_script::ast::Query;
+use vnode::Outputs;
 
 /// The lifecycle phase of the flows in this process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,8 +77,8 @@ pub(crate) struct Hub {
     ready_connectors: Cell<usize>,
     /// The number of events that are written to output pipes but not yet read. Each holds one [`BusyGuard`].
     unread_events: Cell<usize>,
-    /// The window clock of each open vnode (the pipeline copies of one topic partition).
-    vnodes: RefCell<BTreeMap<VnodeId, Rc<Cell<Clock>>>>,
+    /// The open vnodes.
+    vnodes: RefCell<BTreeMap<VnodeId, Rc<Outputs>>>,
     /// Whether a source resumes where an earlier run stopped. The source sets this before it is ready.
     pub(crate) is_resuming: Cell<bool>,
     /// Whether the `exit` connector has stopped the flow.
@@ -109,6 +111,8 @@ pub(crate) struct WiredConnector {
     pub(crate) alias: String,
     /// Whether the connector's output events are replies to its input events.
     pub(crate) emits_replies: bool,
+    /// Whether the checkpoint of a vnode writes the events that this sink gets from it.
+    pub(crate) is_topic: bool,
     pub(crate) queues: Vec<Queue>,
     pub(crate) out: OutputPort,
     pub(crate) err: OutputPort,
@@ -246,6 +250,11 @@ impl Hub {
         }
     }
 
+    /// Makes the callers of [`Self::wait_until`] check their conditions.
+    pub(crate) fn wake(&self) {
+        self.activity.changed.notify_waiters();
+    }
+
     /// Whether all connectors have opened their files and ports.
     pub(crate) fn is_ready(&self) -> bool {
         self.ready_connectors.get() == self.connectors.len()
@@ -267,13 +276,8 @@ impl Hub {
 
     /// Fires the timeouts of windows and batches, and requeues due retries. `now` is in nanoseconds since the epoch.
     pub(crate) fn tick(&self, now: u64) {
-        let vnodes = self.vnodes.borrow();
-        let clocks =
-            vnodes.iter().map(|(id, clock)| (Some(*id), if let Clock::Replay(at) = clock.get() { at } else { now }));
-        for (vnode, now) in [(None, now)].into_iter().chain(clocks) {
-            for index in self.pipelines_of(vnode) {
-                self.run_pipeline(index, vnode, |pipeline, results| pipeline.tick(now, results));
-            }
+        for index in 0..self.pipelines.len() {
+            self.run_pipeline(index, None, |pipeline, results| pipeline.tick(now, results));
         }
         self.retry_held_events(Instant::now());
         self.update_stalls(Instant::now());
@@ -291,7 +295,7 @@ impl Hub {
     /// Drains the pipeline copies of one vnode, or the original pipelines if `vnode` is `None`.
     fn drain_copies(&self, vnode: Option<VnodeId>, mode: DrainMode) {
         // Upstream first, so that a window has all its events before it is flushed.
-        let mut order: Vec<usize> = self.pipelines_of(vnode).collect();
+        let mut order: Vec<usize> = (0..self.pipelines.len()).collect();
         order.sort_by_cached_key(|index| std::cmp::Reverse(self.downstream_depth(*index)));
         for index in order {
             self.run_pipeline(index, vnode, |pipeline, results| pipeline.drain(mode, results));
@@ -309,16 +313,26 @@ impl Hub {
 
     /// Sends an event over each link: runs it through a pipeline, or queues it at a sink.
     fn send(&self, links: &[Link], vnode: Option<VnodeId>, event: Box<Event>) {
-        if vnode.is_some_and(|vnode| !self.vnodes.borrow().contains_key(&vnode)) {
+        let outputs = vnode.and_then(|vnode| self.outputs_of(vnode));
+        if vnode.is_some() && outputs.is_none() {
             // A late reply for a vnode that has moved. The partition's next holder repeats the request.
             return event.watchers.report(Outcome::Unfinished);
         }
-        fan_out(links, event, |link, event| match *link {
+        fan_out(links, event, |link, mut event| match *link {
             Link::Pipeline { index, input } => {
+                event.watchers.flight = None;
                 self.run_pipeline(index, vnode, |pipeline, results| pipeline.push(input, event, results))
             }
             Link::Sink { index, queue } => {
                 let connector = &self.connectors[index];
+                if let Some(outputs) = &outputs {
+                    let is_request = connector.emits_replies && !connector.out.links.is_empty();
+                    // Only a reply can help to rebuild a window.
+                    if !is_request && event.watchers.trace.is_some_and(|trace| trace.is_repeat) {
+                        return;
+                    }
+                    outputs.track(self, &mut event.watchers, is_request);
+                }
                 connector.received_events.update(|events| events + 1);
                 let is_replayable = event.watchers.has_max_age() && event.watchers.is_recoverable();
                 let busy = self.busy_guard(index, if is_replayable { Work::ReplayableEvent } else { Work::Event });

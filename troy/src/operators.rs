@@ -4,10 +4,12 @@ mod batch;
 mod bucket;
 mod marks;
 mod qos;
+mod recovery;
 mod script;
 mod select;
 mod window;
 
+pub(crate) use recovery::{Mark, Recoverable, Recovery};
 pub(crate) use script::Script;
 pub(crate) use select::build_select;
 
@@ -22,6 +24,8 @@ use tremor_script::ast::{Helper, OperatorDefinition};
 /// The events that a node has emitted, each with its output port.
 pub(crate) type EmittedEvents = Vec<(Port, Box<Event>)>;
 
+/// How often timeouts are checked. Tremor uses the same interval.
+pub(crate) const TICK_INTERVAL_NS: u64 = 100_000_000;
 /// How long a window or batch that does not close on time may hold back a tracked source. Without a limit, one idle
 /// key would block the source's position forever.
 const DEFAULT_MAX_AGE_NS: u64 = 300_000_000_000;
@@ -33,8 +37,10 @@ pub(crate) enum DrainMode {
     Flush,
     /// Open windows emit nothing, as in Tremor.
     Discard,
-    /// Open windows emit nothing, because the task that reads the topic partition next rebuilds them from its records.
+    /// Windows stay open, because the task that reads the topic partition next rebuilds them from its records.
     Replay,
+    /// A replay has ended, so the windows and batches that only repeat earlier ones emit.
+    Repeats,
 }
 
 /// A node of a pipeline, which receives events and emits events through its ports.
@@ -56,6 +62,15 @@ pub(crate) trait Operator {
     /// Whether the operator holds events that a later tick can release.
     fn needs_tick(&self) -> bool {
         false
+    }
+
+    /// Whether no event can affect what the operator does with another.
+    fn is_stateless(&self) -> bool {
+        false
+    }
+
+    fn as_recoverable(&mut self) -> Option<&mut dyn Recoverable> {
+        None
     }
 
     /// Receives the back-pressure at the connected output ports, and returns the back-pressure for upstream nodes.

@@ -7,9 +7,10 @@ mod build;
 
 use crate::event::{Event, Outcome, Port, Pressure, Watchers};
 use crate::log::log_line;
-use crate::operators::{DrainMode, EmittedEvents, Operator};
+use crate::operators::{DrainMode, EmittedEvents, Operator, Recoverable};
 use crate::prelude::*;
 use crate::troy::format_error;
+use std::collections::HashMap;
 use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tremor_script::Result;
@@ -84,14 +85,43 @@ impl Pipeline {
         self.run(results);
     }
 
+    /// Like [`Self::tick`], but each node gets the results of earlier ones before its own tick.
+    pub(crate) fn advance(&mut self, now: u64, results: &mut PipelineOutputs) {
+        self.call_upstream_first(results, |operator, out| operator.on_tick(now, out));
+    }
+
     /// Emits partial batches, and closes open windows.
     pub(crate) fn drain(&mut self, mode: DrainMode, results: &mut PipelineOutputs) {
-        // Drain upstream nodes first, because one batch may feed another.
+        self.call_upstream_first(results, |operator, out| operator.on_drain(mode, out));
+    }
+
+    fn call_upstream_first(
+        &mut self,
+        results: &mut PipelineOutputs,
+        call: impl Fn(&mut dyn Operator, &mut EmittedEvents) -> Result<()>,
+    ) {
         for node in (0..self.nodes.len()).rev() {
-            self.call(node, |operator, out| operator.on_drain(mode, out));
+            self.call(node, &call);
             self.route(node);
             self.run(results);
         }
+    }
+
+    /// Visits the windows and batches, each with a name that is unique in the process.
+    pub(crate) fn each_recoverable(&mut self, mut visit: impl FnMut(String, &mut dyn Recoverable)) {
+        let mut nodes = Vec::from_iter(&mut self.nodes);
+        nodes.sort_by_key(|node| node.rank);
+        let mut counts = HashMap::new();
+        for operator in nodes.into_iter().filter_map(|node| node.operator.as_recoverable()) {
+            let name = operator.name();
+            let count = counts.entry(name.clone()).and_modify(|count| *count += 1).or_insert(1);
+            visit(format!("{}: {name} #{count}", self.name), operator);
+        }
+    }
+
+    /// Whether no event can affect what the pipeline does with another.
+    pub(crate) fn is_stateless(&self) -> bool {
+        self.nodes.iter().all(|node| node.operator.is_stateless())
     }
 
     /// Adds the counters of a vnode's copy to this pipeline, and resets them in the copy.

@@ -106,13 +106,7 @@ impl AppSocket {
     }
 
     pub(crate) async fn report_delivery(&self, report: &DeliveryReport) -> Result<()> {
-        match self.execute(|| self.client.call(socket::DELIVERY, []).body(report)).await {
-            // Workers before 0.5 accept only the losses.
-            Err(SocketError(error)) if error.code() == Code::NotFound => {
-                Ok(self.execute(|| self.client.call(socket::LOSSES, []).body(&report.losses)).await?)
-            }
-            result => Ok(result?),
-        }
+        Ok(self.execute(|| self.client.call(socket::DELIVERY, []).body(report)).await?)
     }
 
     /// The time until SIGKILL, if the worker plans one.
@@ -167,6 +161,13 @@ impl AppSocket {
         let txn = Txn { then: ops.to_vec(), ..Txn::default() };
         let call = || self.client.call(kv::TXN, []).timeout(TRANSFER_TIMEOUT).body(&txn);
         Ok(self.write_once(attempts, async |id| self.fetch(|| with_id(call(), id)).await).await?.results)
+    }
+
+    /// Runs `get` operations on one state of the store.
+    pub(crate) async fn get_many(&self, ops: &[TxnOp], consistency: Consistency) -> Result<Vec<TxnResult>> {
+        ops.iter().filter_map(|op| op.get.as_ref()).try_for_each(|key| check_key(key))?;
+        let txn = Txn { then: ops.to_vec(), consistency: Some(consistency), ..Txn::default() };
+        Ok(self.fetch(|| self.client.call(kv::TXN, []).timeout(TRANSFER_TIMEOUT).body(&txn)).await?.results)
     }
 
     /// Writes or deletes a key if it has not changed since `old` was read. Returns `false` if it has changed.

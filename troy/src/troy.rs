@@ -15,6 +15,7 @@ mod zones;
 
 pub(crate) use extractors::ExtractorLimiter;
 pub(crate) use flows::{Args, Flow, Program};
+pub(crate) use functions::CURRENT_WINDOW;
 pub(crate) use grok::serve_trials;
 pub(crate) use guards::make_random_deterministic;
 pub(crate) use json::{MAX_NESTING, check_nesting, parse_json};

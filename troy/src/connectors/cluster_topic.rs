@@ -1,5 +1,7 @@
 //! `cluster_topic`: appends events to a topic, and reads them as a consumer group.
 
+mod commit;
+mod cursor;
 mod partitions;
 mod sink;
 mod source;
@@ -52,6 +54,7 @@ enum GroupScope {
 }
 
 impl Connector for ClusterTopic {
+    const IS_TOPIC: bool = true;
     const SUPPORTS_RECONNECT: bool = true;
 
     fn new(settings: &ConnectorSettings) -> Result<Self> {

@@ -64,6 +64,7 @@ impl Engine {
             flow: flow.name.clone(),
             alias: create.instance_alias.clone(),
             emits_replies: connector.emits_replies,
+            is_topic: connector.is_topic,
             queues: connector.inputs.iter().map(|_| Queue::default()).collect(),
             reconnect: settings.reconnect,
             metrics_interval_s: settings.metrics_interval_s,

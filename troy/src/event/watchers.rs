@@ -3,7 +3,8 @@
 //! A source or operator that needs an event's outcome adds a [`Watcher`] to it. Copies, batches and window results
 //! carry the watchers of all events that they contain, and each sink reports to all of them.
 
-use super::{StreamId, VnodeId};
+use super::{StreamId, Trace, VnodeId};
+use std::any::Any;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -72,6 +73,10 @@ pub(crate) struct Watchers {
     has_unrecoverable: bool,
     /// Whether the event was already emitted through its source's `err` port, where it must not be sent again.
     pub(crate) is_dead_letter: bool,
+    /// Only in a vnode. A reply or a dead letter inherits it.
+    pub(crate) trace: Option<Trace>,
+    /// Tells the event's vnode that it is outside the pipelines.
+    pub(crate) flight: Option<Rc<dyn Any>>,
 }
 
 impl Watchers {
@@ -148,7 +153,7 @@ impl Watchers {
     /// Returns a copy that has only the watchers of sources, without those that operators added.
     pub(crate) fn without_operators(&self) -> Self {
         let list = self.list.iter().filter(|watcher| watcher.stream().is_some() || watcher.position().is_some());
-        Self { list: list.cloned().collect(), ..*self }
+        Self { list: list.cloned().collect(), flight: self.flight.clone(), ..*self }
     }
 }
 

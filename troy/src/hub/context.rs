@@ -63,10 +63,15 @@ impl<'a> Context<'a> {
 
     /// Waits until the connector may emit events. Replies belong to in-flight work, so a pause does not apply to them.
     pub(crate) async fn wait_to_emit(self) {
+        self.wait_to_emit_if(|| true).await;
+    }
+
+    /// Like [`Self::wait_to_emit`], with a further condition.
+    pub(super) async fn wait_to_emit_if(self, may_emit: impl Fn() -> bool) {
         let is_unpaused = || self.connector().emits_replies || self.hub.phase() != Phase::Paused;
         let is_open = || self.hub.pressure(&[self.index], self.vnode) == Pressure::Open;
         // When the flow is closing, events that were already read must reach the closed sinks to be counted there.
-        self.hub.wait_until(|| self.hub.phase() == Phase::Closing || is_unpaused() && is_open()).await;
+        self.hub.wait_until(|| self.hub.phase() == Phase::Closing || is_unpaused() && may_emit() && is_open()).await;
     }
 
     /// Waits until the flow is in this phase or a later one.

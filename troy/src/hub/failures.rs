@@ -163,6 +163,9 @@ impl Hub {
         let mut event = Box::new(Event::new(EventId::default(), (value, meta).into(), nanotime()));
         event.watchers = watchers.without_operators();
         event.watchers.is_dead_letter = true;
+        if let Some(outputs) = watchers.vnode().and_then(|vnode| self.outputs_of(vnode)) {
+            outputs.track(self, &mut event.watchers, true);
+        }
         self.activity.failures.dead_letters.borrow_mut().push((source, event, self.busy_guard(source, Work::Routing)));
         self.activity.failures.notify.notify_one();
         true

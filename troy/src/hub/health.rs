@@ -290,6 +290,12 @@ impl Context<'_> {
         self.hub.activity.record_progress();
     }
 
+    /// Records that the peer has stored events which have no ticket.
+    pub(crate) fn record_delivery(self) {
+        self.connector().health.record_finished_delivery();
+        self.hub.activity.record_progress();
+    }
+
     /// Records why the connector is waiting. The cause is shown if the connector becomes blocked.
     pub(crate) fn set_stall_cause(self, cause: &anyhow::Error) {
         self.connector().health.set_stall_cause(format!("{cause:#}"));

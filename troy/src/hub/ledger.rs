@@ -116,9 +116,9 @@ impl<'a, P> Ledger<'a, P> {
         std::iter::from_fn(|| Some(marks.pop_front_if(|mark| !self.is_pending(mark))?.position)).collect()
     }
 
-    /// The number of marks that can still be acknowledged.
-    pub(crate) fn pending_marks(&self) -> usize {
-        self.marks.borrow().partition_point(|mark| mark.sequence < self.tracker.first_unfinished.get())
+    /// Whether an event was given up, so that the source must read it again.
+    pub(crate) fn has_unfinished(&self) -> bool {
+        self.tracker.first_unfinished.get() != u64::MAX
     }
 
     fn is_pending(&self, mark: &Mark<P>) -> bool {
@@ -183,7 +183,7 @@ mod tests {
         third.report(Outcome::Unfinished);
         drop((first, third, fourth));
         assert_eq!(ledger.take_acknowledged(), [1, 2]);
-        assert_eq!(ledger.pending_marks(), 0);
+        assert!(ledger.has_unfinished());
     }
 
     #[test]
@@ -194,7 +194,7 @@ mod tests {
         emit(&ledger, 0);
         (1..=3 * MAX_MARKS).for_each(|position| window.merge(&emit(&ledger, position)));
         assert_eq!((ledger.take_acknowledged(), window.positions().count()), (vec![0], 1));
-        assert!(ledger.pending_marks() <= MAX_MARKS);
+        assert!(ledger.marks.borrow().len() <= MAX_MARKS);
         drop(window);
         assert_eq!(ledger.take_acknowledged().last(), Some(&(3 * MAX_MARKS)));
     }

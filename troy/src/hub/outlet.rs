@@ -3,7 +3,7 @@
 use super::health::Work;
 use super::ledger::Tracker;
 use super::{Context, Ledger, Phase, Queue};
-use crate::event::{Event, EventId, Port, Receipt, StreamId, Watchers};
+use crate::event::{Event, EventId, Port, Receipt, StreamId, Trace, Watchers};
 use crate::format::{Decoder, Format};
 use crate::pipeline::report_unhandled;
 use crate::prelude::*;
@@ -25,6 +25,12 @@ const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Limits the bytes read from a connection during a stop. It exceeds the socket buffers of both sides.
 const MAX_DRAIN_BYTES: usize = 16 << 20;
 
+/// Distinguishes a reply from its request.
+const REPLY_STEP: u32 = u32::MAX - 1;
+
+/// A message after decoding. Some codecs need several messages for one event.
+type Decoded = Result<Option<EventPayload>>;
+
 /// The handle through which a connector emits the events of one stream (a file, connection or request).
 pub(crate) struct Outlet<'a> {
     context: Context<'a>,
@@ -37,6 +43,8 @@ pub(crate) struct Outlet<'a> {
     tracker: Option<Rc<Tracker>>,
     /// Overrides the current time as the ingest time of the following events.
     pub(crate) ingest_ns: Option<u64>,
+    /// The trace of the following events.
+    pub(crate) trace: Option<Trace>,
     /// Whether this outlet reads a client connection. A server connection sets `responses` instead.
     pub(crate) is_client: bool,
     /// The metadata of decoded events.
@@ -59,6 +67,7 @@ impl<'a> Outlet<'a> {
             tracker: None,
             is_client: false,
             ingest_ns: None,
+            trace: None,
             meta: Value::object(),
             responses: None,
         }
@@ -85,7 +94,8 @@ impl<'a> Outlet<'a> {
     /// connection that the request came from.
     pub(crate) fn replying_to(mut self, request: &Watchers) -> Self {
         self.context.vnode = request.vnode();
-        Self { watchers: request.without_operators(), ..self }
+        let trace = request.trace.map(|trace| Trace { id: trace.id.derive(REPLY_STEP), ..trace });
+        Self { watchers: request.without_operators(), trace, ingest_ns: trace.map(|trace| trace.time_ns), ..self }
     }
 
     /// Emits one value through `out` or `err`.
@@ -181,11 +191,7 @@ impl<'a> Outlet<'a> {
         decoder.push(bytes);
         let mut next = decoder.next_message();
         while next.is_some() {
-            // The counters persist across calls, so that sources of small messages yield too.
-            if self.since_yield.0 >= EVENTS_PER_YIELD || self.since_yield.1 >= READ_BUFFER_BYTES {
-                self.since_yield = (0, 0);
-                yield_now().await;
-            }
+            self.yield_if_due().await;
             self.context.wait_to_emit().await;
             let now = self.ingest_ns.unwrap_or_else(nanotime);
             let mut size = 0;
@@ -203,20 +209,61 @@ impl<'a> Outlet<'a> {
             self.since_yield = (self.since_yield.0 + decoded_batch.len(), self.since_yield.1 + size);
             for decoded in decoded_batch.drain(..) {
                 all_decoded &= decoded.is_ok();
-                match decoded {
-                    Ok(Some(data)) => self.send(&Port::Out, data, now),
-                    Ok(None) => {}
-                    Err(error) => self.emit_error(&error),
-                }
+                self.send_decoded(decoded, now);
             }
         }
         self.next_id.pull += 1;
         all_decoded
     }
 
+    /// Decodes the record of a topic, which is `null` if it is empty. `is_last` ends the decoder's stream.
+    pub(crate) async fn decode_record(&mut self, decoder: &mut Decoder, bytes: &[u8], is_last: bool) -> Vec<Decoded> {
+        self.since_yield = (self.since_yield.0 + 1, self.since_yield.1 + bytes.len());
+        if bytes.is_empty() {
+            return vec![Ok(Some((Value::null(), self.meta.clone()).into()))];
+        }
+        let (mut events, now) = (Vec::with_capacity(1), self.ingest_ns.unwrap_or_else(nanotime));
+        for bytes in [bytes, &[]].into_iter().take(1 + usize::from(is_last)) {
+            decoder.push(bytes);
+            while let Some(message) = decoder.next_message() {
+                events.push(match message {
+                    Ok(message) => decoder.decode(message, self.meta.clone(), now).await,
+                    Err(error) => Err(error),
+                });
+            }
+        }
+        events
+    }
+
+    /// Waits until `may_emit` holds too, and then emits all events at once, so that no checkpoint falls between them.
+    pub(crate) async fn emit_record(&mut self, events: Vec<Decoded>, may_emit: impl Fn() -> bool) {
+        self.yield_if_due().await;
+        self.context.wait_to_emit_if(may_emit).await;
+        let now = self.ingest_ns.unwrap_or_else(nanotime);
+        events.into_iter().for_each(|decoded| self.send_decoded(decoded, now));
+        self.next_id.pull += 1;
+    }
+
+    /// The counters persist across calls, so that sources of small messages yield too.
+    async fn yield_if_due(&mut self) {
+        if self.since_yield.0 >= EVENTS_PER_YIELD || self.since_yield.1 >= READ_BUFFER_BYTES {
+            self.since_yield = (0, 0);
+            yield_now().await;
+        }
+    }
+
+    fn send_decoded(&mut self, decoded: Decoded, now: u64) {
+        match decoded {
+            Ok(Some(data)) => self.send(&Port::Out, data, now),
+            Ok(None) => {}
+            Err(error) => self.emit_error(&error),
+        }
+    }
+
     fn send(&mut self, port: &Port, data: EventPayload, ingest_ns: u64) {
         let origin = Some(self.origin.clone());
         let mut watchers = self.watchers.clone();
+        watchers.trace = self.trace;
         if let Some(tracker) = &self.tracker {
             watchers.add(tracker.hold());
             watchers.is_dead_letter = *port == Port::Err;

@@ -5,7 +5,7 @@ pub(crate) use longshore_api::socket::PartitionsEvent as Assignment;
 use super::{AppSocket, REQUEST_TIMEOUT, SocketError};
 use anyhow::{Context as _, Result};
 use bytes::{Bytes, BytesMut};
-use longshore_api::topics::{self, Commit, ConsumerGroup, NDJSON, RecordLine, RecordsQuery};
+use longshore_api::topics::{self, Checkpoint, Commit, ConsumerGroup, NDJSON, RecordLine, RecordsQuery};
 use longshore_api::{Code, Events, Lines, Response, socket};
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
@@ -69,6 +69,13 @@ impl AppSocket {
     /// Commits the offsets of a consumer group.
     pub(crate) async fn commit(&self, topic: &str, group: &str, commit: &Commit) -> Result<()> {
         Ok(self.execute(|| self.client.call(topics::COMMIT, [topic, group]).body(commit)).await?)
+    }
+
+    /// Sends one part of a checkpoint.
+    pub(crate) async fn checkpoint(&self, topic: &str, group: &str, part: &Checkpoint) -> Result<()> {
+        Ok(self
+            .execute(|| self.client.call(topics::CHECKPOINT, [topic, group]).timeout(TRANSFER_TIMEOUT).body(part))
+            .await?)
     }
 
     /// Opens an endless stream of the topic's records, starting at the given offsets. Fails if the topic does not have

@@ -13,8 +13,18 @@ use tremor_script::path::ModulePath;
 
 /// Path and text of each file of Tremor's standard library; see build.rs.
 const STANDARD_LIBRARY: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/library.rs"));
-const CLUSTER_MODULE: &str =
-    "## The worker's short id; 0 outside a cluster.\nintrinsic fn node_id() as cluster::node_id;\n";
+/// The modules of Longshore's own functions.
+const OWN_MODULES: &[(&str, &str)] = &[
+    (
+        "tremor/cluster.tremor",
+        "## The worker's short id; 0 outside a cluster.\nintrinsic fn node_id() as cluster::node_id;\n",
+    ),
+    (
+        "tremor/current_window.tremor",
+        "## When the window starts.\nintrinsic fn start_ns() as current_window::start_ns;\n\
+         ## When the window ends.\nintrinsic fn end_ns() as current_window::end_ns;\n",
+    ),
+];
 
 /// The main file, and the user's module directories.
 static LOADED_PATHS: OnceLock<(PathBuf, Vec<PathBuf>)> = OnceLock::new();
@@ -105,7 +115,7 @@ fn write_normalized_copies(main: &str, dirs: &[PathBuf]) -> io::Result<TempDir> 
 /// Writes the standard library to a temporary directory, because the query parser loads modules only from files.
 fn unpack_standard_library() -> io::Result<TempDir> {
     let dir = TempDir::with_prefix("longshore-standard-library-")?;
-    for (name, text) in STANDARD_LIBRARY.iter().chain(&[("tremor/cluster.tremor", CLUSTER_MODULE)]) {
+    for (name, text) in STANDARD_LIBRARY.iter().chain(OWN_MODULES) {
         let file = dir.path().join(name);
         fs::create_dir_all(file.parent().unwrap_or(dir.path()))?;
         fs::write(file, text)?;

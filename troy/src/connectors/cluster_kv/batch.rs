@@ -1,7 +1,7 @@
 //! Sends the `get` and `put` commands that are waiting together, so that they share a round trip.
 //!
-//! Plain reads are sent side by side, and each key once. With a write or a `strict` read, the commands become one
-//! transaction, which keeps their order. A batch gets one attempt. If that fails, the next command is sent alone, with
+//! The commands become one transaction, which keeps their order, and reads each key once. Only `cached` reads, which
+//! the worker may answer alone, are sent side by side. A batch gets one attempt. If that fails, the next command is sent alone, with
 //! its own retries and errors, and the batches then grow again.
 
 use super::{Answer, Command, Operation, Store, decode};
@@ -22,7 +22,7 @@ const WRITE_WEIGHT: usize = 32;
 /// Half of the requests that a task may have in flight.
 const MAX_CONCURRENT_READS: usize = 64;
 /// The store's limit.
-const MAX_TRANSACTION_OPS: usize = 128;
+const MAX_TRANSACTION_OPS: usize = 1024;
 /// The worker's heartbeats wait behind a transaction.
 const MAX_TRANSACTION_BYTES: usize = 64 << 10;
 
@@ -62,7 +62,8 @@ struct Batch {
     indexes: Vec<usize>,
     written_bytes: usize,
     is_cached: bool,
-    is_transaction: bool,
+    /// Whether there is a `strict` read.
+    is_strict: bool,
 }
 
 impl Batch {
@@ -76,13 +77,13 @@ impl Batch {
                 _ => break,
             };
             let is_cached = consistency == Consistency::Cached;
-            let is_transaction = batch.is_transaction || written.is_some() || consistency == Consistency::Linearizable;
-            let written_bytes = batch.written_bytes + written.as_ref().map_or(0, Vec::len);
+            let written_bytes = batch.written_bytes + written.as_ref().map_or(0, |bytes| key.len() + bytes.len());
             let is_full = batch.accesses.len() >= MAX_TRANSACTION_OPS || written_bytes > MAX_TRANSACTION_BYTES;
-            if (is_transaction && is_full) || (is_cached != batch.is_cached && !batch.indexes.is_empty()) {
+            if is_full || (is_cached != batch.is_cached && !batch.indexes.is_empty()) {
                 break;
             }
-            (batch.is_cached, batch.is_transaction, batch.written_bytes) = (is_cached, is_transaction, written_bytes);
+            (batch.is_cached, batch.written_bytes) = (is_cached, written_bytes);
+            batch.is_strict |= consistency == Consistency::Linearizable;
             let next = batch.accesses.len();
             let index = if written.is_some() {
                 reads.remove(key);
@@ -105,10 +106,10 @@ impl Store<'_> {
             let batch = Batch::plan(deliveries.iter().take(self.batch_limit.get()), &self.prefix);
             let is_success = if batch.indexes.len() < 2 {
                 self.deliver_next(&mut deliveries, None).await?
-            } else if batch.is_transaction {
-                self.transact(batch, &mut deliveries).await?
+            } else if batch.is_cached {
+                self.read_cached(batch, &mut deliveries).await?
             } else {
-                self.read_side_by_side(batch, &mut deliveries).await?
+                self.transact(batch, &mut deliveries).await?
             };
             self.batch_limit.update(|limit| if is_success { MAX_COMMANDS.min(2 * limit) } else { 1 });
         }
@@ -119,9 +120,8 @@ impl Store<'_> {
         self.deliver(deliveries.pop_front().expect("a batch has only waiting commands"), answer).await
     }
 
-    async fn read_side_by_side(&self, batch: Batch, deliveries: &mut VecDeque<Delivery>) -> Result<bool> {
-        let consistency = if batch.is_cached { Consistency::Cached } else { Consistency::Local };
-        let reads = stream::iter(&batch.accesses).map(|(key, _)| self.socket.get(key, consistency));
+    async fn read_cached(&self, batch: Batch, deliveries: &mut VecDeque<Delivery>) -> Result<bool> {
+        let reads = stream::iter(&batch.accesses).map(|(key, _)| self.socket.get(key, Consistency::Cached));
         let mut reads = reads.buffered(MAX_CONCURRENT_READS);
         let (mut answers, mut held_bytes) = (Vec::new(), 0);
         for index in batch.indexes {
@@ -146,12 +146,17 @@ impl Store<'_> {
         }));
         let (attempts, mut retry) = (Attempts::default(), self.context.retry());
         let results = loop {
-            let error = match upload(self.context, batch.written_bytes, self.socket.transact(&ops, &attempts)).await {
+            let consistency = if batch.is_strict { Consistency::Linearizable } else { Consistency::Local };
+            let result = match batch.written_bytes {
+                0 => self.socket.get_many(&ops, consistency).await,
+                bytes => upload(self.context, bytes, self.socket.transact(&ops, &attempts)).await,
+            };
+            let error = match result {
                 Ok(results) => break results,
                 Err(error) => error,
             };
             // Only a retry with the same id can tell whether the writes have taken effect.
-            if !(attempts.may_have_applied() && batch.written_bytes > 0 && is_transient(&error)) {
+            if !(attempts.may_have_applied() && is_transient(&error)) {
                 return Ok(false);
             }
             if let Err(error) = retry.back_off(error).await {

@@ -1,19 +1,18 @@
 //! Appends events in batches. Only one batch is in flight at a time, which preserves order, while the next one fills.
-//! A batch holds about two seconds of the link, because the worker's heartbeats wait behind it.
+//! A batch holds about two seconds of the link, because the worker's heartbeats wait behind it. The events of
+//! a vnode are only encoded here, and its source appends them with a checkpoint.
 
 use super::{ClusterTopic, upload};
-use crate::event::Event;
+use crate::event::{Event, Outcome};
 use crate::format::Encoder;
-use crate::hub::{Context, Ticket};
+use crate::hub::{Context, Delivery, Ticket};
 use crate::prelude::*;
 use crate::socket::{AppSocket, error_code, is_invalid};
 use anyhow::{Result, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures_util::future::{Fuse, FusedFuture as _, FutureExt as _};
 use longshore_api::Code;
-use serde::Serialize;
-use std::borrow::Cow;
+use longshore_api::topics::NewRecord;
 use std::cell::Cell;
 use std::mem::{replace, take};
 use std::pin::pin;
@@ -21,14 +20,16 @@ use std::time::{Duration, Instant};
 use tremor_value::utils::sorted_serialize;
 
 /// The maximum number of records in a batch. This and the byte limit are half of the limits of one append request.
-const MAX_BATCH_RECORDS: usize = 5000;
+pub(super) const MAX_BATCH_RECORDS: usize = 5000;
 const MAX_BATCH_BYTES: usize = 512 << 10;
-const INITIAL_BATCH_BYTES: usize = 64 << 10;
+pub(super) const INITIAL_BATCH_BYTES: usize = 64 << 10;
 /// A smaller batch would not be faster, because the round trip dominates.
 const MIN_BATCH_BYTES: usize = 16 << 10;
 /// The size of a batch adapts so that its append takes about this long.
 const TARGET_APPEND_TIME: Duration = Duration::from_secs(2);
 const MAX_KEY_BYTES: usize = 1024;
+/// The cluster's limit on the key and the value together.
+const MAX_RECORD_BYTES: usize = 1 << 20;
 
 /// Encoded records for one append request, as JSON lines.
 #[derive(Default)]
@@ -36,15 +37,6 @@ struct Batch {
     lines: Vec<u8>,
     /// For each record, the length of its line in bytes, and the handle that acknowledges its event.
     records: Vec<(usize, Ticket)>,
-}
-
-#[derive(Serialize)]
-struct Record<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<Cow<'a, str>>,
-    value: Cow<'a, str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    encoding: Option<&'static str>,
 }
 
 /// Appends the connector's input events to the topic until the input queue closes.
@@ -65,11 +57,21 @@ pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: 
         };
         is_open = next.is_some();
         while let Some(delivery) = next {
-            for element in delivery.unbatch() {
-                let start = batch.lines.len();
-                match writer.write(&element.event, &mut batch.lines).await {
-                    Ok(()) => batch.records.push((batch.lines.len() - start, element.ticket)),
-                    Err(error) => element.ticket.reject(&error),
+            for Delivery { event, ticket, .. } in delivery.unbatch() {
+                let outputs = event.watchers.vnode().map(|vnode| context.hub.outputs_of(vnode));
+                match (writer.encode(&event).await, &outputs) {
+                    // The vnode has moved, and its next holder builds the event again.
+                    (_, Some(None)) => {
+                        event.watchers.report(Outcome::Unfinished);
+                        ticket.divert();
+                    }
+                    (Ok(record), Some(Some(outputs))) if let Some(results) = &mut *outputs.results.borrow_mut() => {
+                        let bytes = record_bytes(&record);
+                        results.push(context, &connector.topic, record, bytes);
+                        ticket.ack();
+                    }
+                    (Ok(record), _) => batch.push(&record, ticket)?,
+                    (Err(error), _) => ticket.reject(&error),
                 }
             }
             next = if batch.has_capacity(max_bytes.get()) { context.input().pop() } else { None };
@@ -85,12 +87,11 @@ struct RecordEncoder<'a> {
 }
 
 impl RecordEncoder<'_> {
-    /// Encodes an event as a record, and appends it to `lines` as one JSON line.
-    async fn write(&mut self, event: &Event, lines: &mut Vec<u8>) -> Result<()> {
+    async fn encode(&mut self, event: &Event) -> Result<NewRecord> {
         let (value, meta) = event.data.parts();
         let key = match meta.get("cluster_topic").and_then(|fields| fields.get("key")).filter(|key| !key.is_null()) {
-            Some(Value::String(key)) => Some(Cow::Borrowed(&**key)),
-            Some(key) => Some(String::from_utf8(sorted_serialize(key)?)?.into()),
+            Some(Value::String(key)) => Some(key.to_string()),
+            Some(key) => Some(String::from_utf8(sorted_serialize(key)?)?),
             None => None,
         };
         let is_valid = key.as_ref().is_none_or(|key| (1..=MAX_KEY_BYTES).contains(&key.len()));
@@ -100,17 +101,26 @@ impl RecordEncoder<'_> {
         if self.connector.has_processors {
             replace(&mut self.encoder, self.connector.format.encoder()?).finish(&mut self.value)?;
         }
-        let record = match str::from_utf8(&self.value) {
-            Ok(text) => Record { key, value: text.into(), encoding: None },
-            Err(_) => Record { key, value: BASE64_STANDARD.encode(&self.value).into(), encoding: Some("base64") },
-        };
-        serde_json::to_writer(&mut *lines, &record)?;
-        lines.push(b'\n');
-        Ok(())
+        let bytes = key.as_ref().map_or(0, String::len) + self.value.len();
+        ensure!(bytes <= MAX_RECORD_BYTES, "the record is too large: the limit is {MAX_RECORD_BYTES} bytes");
+        Ok(NewRecord { key, ..NewRecord::new(&self.value) })
     }
 }
 
+/// The approximate size of a record in a request.
+pub(super) fn record_bytes(record: &NewRecord) -> usize {
+    20 + record.key.as_ref().map_or(0, String::len) + record.value.get().len()
+}
+
 impl Batch {
+    fn push(&mut self, record: &NewRecord, ticket: Ticket) -> Result<()> {
+        let start = self.lines.len();
+        serde_json::to_writer(&mut self.lines, record)?;
+        self.lines.push(b'\n');
+        self.records.push((self.lines.len() - start, ticket));
+        Ok(())
+    }
+
     fn has_capacity(&self, max_bytes: usize) -> bool {
         self.records.len() < MAX_BATCH_RECORDS && self.lines.len() < max_bytes
     }
@@ -174,7 +184,7 @@ fn count_within(lengths: impl Iterator<Item = usize>, max_bytes: usize) -> usize
 }
 
 /// The size limit of the next batch, after an append of `length` bytes has taken `elapsed`.
-fn next_batch_bytes(limit: usize, length: usize, elapsed: Duration) -> usize {
+pub(super) fn next_batch_bytes(limit: usize, length: usize, elapsed: Duration) -> usize {
     let fitting = (length as f64 * TARGET_APPEND_TIME.div_duration_f64(elapsed)) as usize;
     // A small batch that was fast says nothing against the current limit.
     let next = if elapsed > TARGET_APPEND_TIME { fitting.min(limit) } else { fitting.clamp(limit, 2 * limit) };

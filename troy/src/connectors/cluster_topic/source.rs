@@ -1,17 +1,20 @@
 //! Reads all held partitions over one stream, which is reopened when the assignment changes or an operator
 //! moves the group.
 
-use super::partitions::{GroupSync, Partition, Partitions};
+use super::commit::Committer;
+use super::cursor::Cursor;
+use super::partitions::{GroupSync, Partitions};
 use super::{ClusterTopic, GroupScope};
 use crate::connectors::shared::{local_origin, retry_transient};
-use crate::event::Port;
+use crate::event::{RecordId, Trace};
 use crate::format::Decoder;
-use crate::hub::{Clock, Context, Outlet, Phase, Retry};
+use crate::hub::{Context, Outlet, Phase, Retry};
+use crate::log::log_line;
 use crate::prelude::*;
 use crate::socket::{AppSocket, Assignment, Offset, RecordStream, error_code, is_transient};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use longshore_api::Code;
-use longshore_api::topics::{GapReason, Record, RecordGap, RecordLine};
+use longshore_api::topics::{GapReason, ReadProgress, Record, RecordGap, RecordLine};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -45,10 +48,12 @@ pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: 
         topic,
         group: std::env::var(group_env).unwrap_or_else(|_| context.connector().flow.clone()),
         assignment: watch::Sender::new(has_vnodes.then(Assignment::default)),
-        clock: Rc::new(Clock::Replay(0).into()),
         held: RefCell::default(),
+        diverged: RefCell::default(),
+        pending: Rc::default(),
         sync: GroupSync::default(),
     };
+    let committer = Committer::new(&partitions);
     let has_started = Cell::new(false);
     let mut assignment = partitions.assignment.subscribe();
     context.mark_ready();
@@ -60,27 +65,30 @@ pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: 
                 () = context.wait_for_phase(Phase::Draining) => return Ok(()),
                 _ = assignment.changed() => {}
                 () = partitions.sync.reopen.notified() => {}
-                Err(error) = read(connector, &partitions, &has_started) => return Err(error),
+                Err(error) = read(connector, &partitions, &committer, &has_started) => return Err(error),
             }
         }
     };
-    let commit = async {
-        partitions.run_commit_loop().await;
-        Ok(())
-    };
     tokio::select! {
         never = partitions.watch_assignment(), if has_vnodes => match never {},
-        result = async { tokio::try_join!(read, commit) } => result.map(drop),
+        never = partitions.hand_over(), if has_vnodes => match never {},
+        never = partitions.watch_group() => match never {},
+        result = async { tokio::try_join!(read, committer.run()) } => result.map(drop),
     }
 }
 
 /// Reads this task's partitions, and reconnects after transient errors. Cancel safe: a record whose offset is not yet
 /// recorded in the ledger is read again.
-async fn read(connector: &ClusterTopic, partitions: &Partitions<'_>, has_started: &Cell<bool>) -> Result<!> {
+async fn read<'hub>(
+    connector: &ClusterTopic,
+    partitions: &Partitions<'hub>,
+    committer: &Committer<'_, 'hub>,
+    has_started: &Cell<bool>,
+) -> Result<!> {
     let mut retry = partitions.context.retry();
     let error_context = || format!("cannot read topic '{}'", connector.topic);
     loop {
-        let error = match Reader::open(connector, partitions).await {
+        let error = match Reader::open(connector, partitions, committer).await {
             Ok((mut reader, lines)) => {
                 has_started.set(true);
                 let Err(error) = reader.read_lines(lines, &mut retry).await;
@@ -104,28 +112,44 @@ async fn read(connector: &ClusterTopic, partitions: &Partitions<'_>, has_started
 struct Reader<'a, 'hub> {
     connector: &'a ClusterTopic,
     partitions: &'a Partitions<'hub>,
-    /// For each partition number, the outlet that emits the partition's events, and the partition's progress.
-    outlets: BTreeMap<u32, (Outlet<'hub>, Rc<Partition<'hub>>)>,
+    committer: &'a Committer<'a, 'hub>,
+    cursors: Vec<Rc<Cursor<'hub>>>,
+    /// For each partition number: its outlet, its cursor, and its index there.
+    outlets: BTreeMap<u32, (Outlet<'hub>, Rc<Cursor<'hub>>, usize)>,
     decoder: Decoder,
+    /// No vnode has anything to do before this time.
+    due_ns: u64,
 }
 
 impl<'a, 'hub> Reader<'a, 'hub> {
-    async fn open(connector: &'a ClusterTopic, partitions: &'a Partitions<'hub>) -> Result<(Self, RecordStream)> {
+    async fn open(
+        connector: &'a ClusterTopic,
+        partitions: &'a Partitions<'hub>,
+        committer: &'a Committer<'a, 'hub>,
+    ) -> Result<(Self, RecordStream)> {
         let mut outlets = BTreeMap::new();
         let mut from = Vec::new();
         let origin = local_origin("tremor-cluster-topic", Some(connector.topic.clone()));
-        for (partition, held) in partitions.reconcile().await? {
-            from.push(Offset { partition, offset: held.next_offset.get() });
-            outlets.insert(partition, (Outlet::new(held.context, origin.clone()).tracked(&held.ledger), held));
+        let cursors = partitions.reconcile().await?;
+        for cursor in &cursors {
+            for (index, partition) in cursor.partitions.iter().enumerate() {
+                from.push(Offset { partition: partition.number, offset: partition.next_offset.get() });
+                let outlet = Outlet::new(cursor.context, origin.clone()).tracked(&cursor.ledger);
+                outlets.insert(partition.number, (outlet, cursor.clone(), index));
+            }
         }
         if from.is_empty() {
             return pending().await;
         }
         let lines = partitions.socket.follow_records(&connector.topic, partitions.sync.topic_id.get(), &from).await?;
-        Ok((Self { connector, partitions, outlets, decoder: connector.format.decoder()? }, lines))
+        let decoder = connector.format.decoder()?;
+        Ok((Self { connector, partitions, committer, cursors, outlets, decoder, due_ns: 0 }, lines))
     }
 
     async fn read_lines(&mut self, mut lines: RecordStream, retry: &mut Retry<'_>) -> Result<!> {
+        for cursor in &self.cursors {
+            self.finish_replay(cursor).await;
+        }
         loop {
             let line = lines.next().await?;
             if let RecordLine::Error { error } = &line {
@@ -137,45 +161,95 @@ impl<'a, 'hub> Reader<'a, 'hub> {
             retry.reset();
             match line {
                 RecordLine::Record(record) => self.emit(record).await?,
-                RecordLine::Gap { gap } => self.skip_gap(&gap),
-                RecordLine::Progress { progress } => self.partitions.record_progress(&progress),
+                RecordLine::Gap { gap } => self.skip_gap(&gap).await,
+                RecordLine::Progress { progress } => self.follow_progress(&progress).await,
                 _ => {}
             }
         }
     }
 
+    async fn follow_progress(&mut self, progress: &ReadProgress) {
+        if progress.caught_up && self.partitions.sync.has_checkpoints.get() {
+            for cursor in &self.cursors {
+                cursor.follow_time(progress.time_ms.saturating_mul(1_000_000)).await;
+            }
+            self.due_ns = 0;
+        }
+        self.partitions.record_progress(progress);
+    }
+
+    /// Records arrive in the order of their times, so each of them moves all vnodes.
+    async fn advance_all(&mut self, time_ns: u64) {
+        let vnodes = || self.cursors.iter().filter_map(|cursor| cursor.vnode.as_ref());
+        for vnode in vnodes() {
+            vnode.advance(time_ns).await;
+        }
+        self.due_ns = vnodes().map(|vnode| vnode.due_ns()).min().unwrap_or(u64::MAX);
+    }
+
+    /// Ends the cursor's replay, if it has read the records of its checkpoint.
+    async fn finish_replay(&self, cursor: &Cursor<'hub>) {
+        if !cursor.has_reached_checkpoint() {
+            return;
+        }
+        let diverged = cursor.finish_replay().await;
+        let mut known = self.partitions.diverged.borrow_mut();
+        if diverged.is_empty() {
+            return drop(known.remove(&cursor.number()));
+        }
+        log_line(format_args!(
+            "warning: connector {}: the records of partition {} now fall into other groups of `{}`, so some of them \
+             may count twice",
+            self.partitions.context.connector().name(),
+            cursor.number(),
+            diverged.join("`, `"),
+        ));
+        known.entry(cursor.number()).or_default().extend(diverged);
+        self.partitions.restart(cursor.number());
+    }
+
     async fn emit(&mut self, mut record: Record) -> Result<()> {
         let Record { partition, offset, time_ms, .. } = record;
-        self.partitions.sync.is_caught_up.set(false);
+        let time_ns = time_ms.saturating_mul(1_000_000);
+        self.partitions.sync.caught_up.set(None);
         self.partitions.sync.needs_check.set(true);
-        let (outlet, held) =
+        if time_ns >= self.due_ns {
+            self.advance_all(time_ns).await;
+        }
+        let (outlet, cursor, index) =
             self.outlets.get_mut(&partition).context("received a record for a partition that was not requested")?;
+        let (cursor, index) = (cursor.clone(), *index);
+        cursor.follow_time(time_ns).await;
+        if let Some(vnode) = &cursor.vnode {
+            self.due_ns = self.due_ns.min(vnode.due_ns());
+            let id = RecordId { lane: partition, offset };
+            let is_repeat = offset < cursor.partitions[index].first_new_offset;
+            outlet.trace = Some(Trace { id, time_ns: vnode.now_ns(), is_repeat, is_result: false });
+            // Pipelines outside a vnode use the wall clock, which would close the windows of a backlog immediately.
+            outlet.ingest_ns = Some(time_ns);
+        }
         let key = record.key.take().map_or_else(Value::null, Value::from);
         let node = record.node.take();
         let bytes = record.bytes()?;
-        let time = time_ms.saturating_mul(1_000_000);
-        self.partitions.clock.set(Clock::Replay(time));
-        // Pipelines outside a vnode use the wall clock, which would close the windows of a backlog immediately.
-        outlet.ingest_ns = held.is_vnode().then_some(time);
         outlet.meta = match node {
             Some(node) => {
                 literal!({"cluster_topic": {"partition": partition, "offset": offset, "key": key, "node": node}})
             }
             None => literal!({"cluster_topic": {"partition": partition, "offset": offset, "key": key}}),
         };
-        if bytes.is_empty() {
-            outlet.emit(Port::Out, Value::null(), outlet.meta.clone()).await;
-        } else if self.connector.has_processors {
-            outlet.emit_message(&bytes, &self.connector.format).await?;
+        let events = if self.connector.has_processors {
+            outlet.decode_record(&mut self.connector.format.decoder()?, &bytes, true).await
         } else {
-            outlet.feed(&mut self.decoder, &bytes).await;
-        }
-        held.advance(offset + 1);
+            outlet.decode_record(&mut self.decoder, &bytes, false).await
+        };
+        outlet.emit_record(events, || self.committer.has_room(cursor.is_replaying())).await;
+        cursor.advance(index, offset + 1);
+        self.finish_replay(&cursor).await;
         Ok(())
     }
 
     /// Reports a range of offsets that no longer exists, and advances the partition past it.
-    fn skip_gap(&self, RecordGap { partition, from, to, reason }: &RecordGap) {
+    async fn skip_gap(&self, RecordGap { partition, from, to, reason }: &RecordGap) {
         let context = self.partitions.context;
         let description = format!("partition {partition} of '{}'", self.connector.topic);
         if *reason == GapReason::Restore {
@@ -187,8 +261,9 @@ impl<'a, 'hub> Reader<'a, 'hub> {
                 &anyhow!("retention removed unread records from {description}"),
             );
         }
-        if let Some((_, held)) = self.outlets.get(partition) {
-            held.advance(*to);
+        if let Some((_, cursor, index)) = self.outlets.get(partition) {
+            cursor.advance(*index, *to);
+            self.finish_replay(cursor).await;
         }
     }
 }
