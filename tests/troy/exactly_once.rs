@@ -46,7 +46,9 @@ const SELECTS: &str = r#"
   create stream seconds;
   select {"key": group[0], "ids": aggr::win::collect_flattened(event.id)} from in[second] group by set(event.key) into seconds;
   select {"by": "time then time", "start": current_window::start_ns(), "ids": array::flatten(aggr::win::collect_flattened(event.ids))}
-    from seconds[three_seconds] group by set(event.key) into out;"#;
+    from seconds[three_seconds] group by set(event.key) into out;
+  select {"by": "size of seconds", "ids": array::flatten(aggr::win::collect_flattened(event.ids))}
+    from seconds[two] group by set(event.key) into out;"#;
 const LOOKUP: &str = r#"
   define connector keys from cluster_kv with config = {"prefix": ""} end; create connector keys;
   define pipeline ask pipeline
@@ -62,7 +64,7 @@ const LOOKUP: &str = r#"
   connect /connector/records to /pipeline/ask; connect /pipeline/ask to /connector/keys;
   connect /connector/keys to /pipeline/enriched; connect /pipeline/enriched to /connector/OUTPUT;"#;
 /// How many selects there are, with each level of a nested window and each group of `each`.
-const KINDS: usize = 14;
+const KINDS: usize = 15;
 
 #[test]
 fn results_after_random_kills_moves_and_updates_equal_those_of_an_undisturbed_run() {

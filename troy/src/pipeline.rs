@@ -10,7 +10,6 @@ use crate::log::log_line;
 use crate::operators::{DrainMode, EmittedEvents, Operator, Recoverable};
 use crate::prelude::*;
 use crate::troy::format_error;
-use std::collections::HashMap;
 use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tremor_script::Result;
@@ -107,15 +106,15 @@ impl Pipeline {
         }
     }
 
-    /// Visits the windows and batches, each with a name that is unique in the process.
+    /// Visits the windows and batches, downstream first, each with a name that is unique in the process.
     pub(crate) fn each_recoverable(&mut self, mut visit: impl FnMut(String, &mut dyn Recoverable)) {
-        let mut nodes = Vec::from_iter(&mut self.nodes);
-        nodes.sort_by_key(|node| node.rank);
-        let mut counts = HashMap::new();
-        for operator in nodes.into_iter().filter_map(|node| node.operator.as_recoverable()) {
-            let name = operator.name();
-            let count = counts.entry(name.clone()).and_modify(|count| *count += 1).or_insert(1);
-            visit(format!("{}: {name} #{count}", self.name), operator);
+        let named = self.nodes.iter_mut().filter_map(|node| Some((node.rank, node.operator.as_recoverable()?)));
+        let (names, operators): (Vec<_>, Vec<_>) = named.map(|(rank, it)| ((it.name(), rank), it)).unzip();
+        for ((name, rank), operator) in names.iter().zip(operators) {
+            // With the total, an update that adds one like it renames them all, instead of exchanging their names.
+            let alike = || names.iter().filter(|(other, _)| other == name);
+            let number = alike().filter(|(_, other)| other <= rank).count();
+            visit(format!("{}: {name} ({number} of {})", self.name, alike().count()), operator);
         }
     }
 

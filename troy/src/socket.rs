@@ -217,9 +217,12 @@ impl AppSocket {
                 result => return result,
             }
         }
-        // Only a connected worker has a recent index.
-        let is_connected = self.fetch(|| self.client.call(socket::SELF, [])).await?.connected;
-        let id = WriteId { since: self.index.get().filter(|_| is_connected), ..self.write_id() };
+        // Only a connected worker has a recent index, without which the write would have no id. A read waits for that.
+        if !self.fetch(|| self.client.call(socket::SELF, [])).await?.connected {
+            let query = KeysQuery { limit: Some(1), consistency: Consistency::Local, ..KeysQuery::default() };
+            self.execute(|| self.client.call(kv::LIST, []).query(&query)).await?;
+        }
+        let id = self.write_id();
         let result = write(id).await;
         attempts.0.set(result.as_ref().is_err_and(|error| error.0.outcome() == Outcome::Unknown).then_some(id));
         result

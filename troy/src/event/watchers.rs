@@ -102,6 +102,11 @@ impl Watchers {
         }
     }
 
+    /// Keeps the positions of another event from being acknowledged before this one.
+    pub(crate) fn hold_back(&mut self, other: &Self) {
+        other.list.iter().filter(|watcher| watcher.position().is_some()).for_each(|watcher| self.add(watcher.clone()));
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.list.is_empty()
     }

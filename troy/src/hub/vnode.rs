@@ -171,19 +171,28 @@ impl<'a> Vnode<'a> {
 
     /// Describes the open windows and batches. A replay would read the records from the time `floor_ns`.
     pub(crate) fn marks(&self, floor_ns: u64) -> BTreeMap<String, Mark> {
-        let floor_ns = self.any_operator(|operator| operator.recovery().has_results).then_some(floor_ns);
-        let mut marks = BTreeMap::new();
-        self.each_operator(|name, operator| drop(marks.insert(name, Recovery::mark(operator, floor_ns))));
+        let (mut marks, mut needed_ns) = (BTreeMap::new(), None);
+        self.each_operator(|name, operator| {
+            drop(marks.insert(name, Recovery::mark(operator, &mut needed_ns, floor_ns)))
+        });
         marks
     }
 
-    pub(crate) fn start_replay(&self, mut marks: BTreeMap<String, Mark>) {
+    pub(crate) fn start_replay(&self, mut orphans: BTreeMap<String, Mark>) {
         let mut own = BTreeMap::new();
-        self.each_operator(|name, _| own.extend(marks.remove_entry(&name)));
-        // An update may have renamed an operator, so a new one takes the events of those that are gone.
-        let orphan = Mark { since_ns: marks.values().filter_map(|mark| mark.since_ns).min(), begins: None };
+        self.each_operator(|name, _| own.extend(orphans.remove_entry(&name)));
+        // An update may have renamed an operator, so a new one takes the events of those like it that are gone.
+        let inherit = |kind: String| {
+            let (alike, others): (Vec<_>, Vec<_>) = orphans.values().partition(|mark| mark.kind == kind);
+            if let [only] = alike[..] {
+                return only.clone();
+            }
+            let since_ns = if alike.is_empty() { others } else { alike }.iter().filter_map(|mark| mark.since_ns).min();
+            Mark { kind, since_ns, begins: None }
+        };
         self.each_operator(|name, operator| {
-            operator.recovery().start_replay(own.remove(&name).unwrap_or_else(|| orphan.clone()));
+            let mark = own.remove(&name).unwrap_or_else(|| inherit(operator.kind()));
+            operator.recovery().start_replay(mark);
         });
     }
 
@@ -214,8 +223,9 @@ impl<'a> Vnode<'a> {
         }
     }
 
+    /// Visits the windows and batches, downstream first.
     fn each_operator(&self, mut visit: impl FnMut(String, &mut dyn Recoverable)) {
-        for &index in &self.pipelines {
+        for &index in self.pipelines.iter().rev() {
             self.context.hub.with_pipeline(index, Some(self.id), |pipeline| pipeline.each_recoverable(&mut visit));
         }
     }

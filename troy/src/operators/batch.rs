@@ -115,7 +115,7 @@ impl Operator for Batch {
 }
 
 impl Recoverable for Batch {
-    fn name(&self) -> String {
+    fn kind(&self) -> String {
         "generic::batch".to_owned()
     }
 

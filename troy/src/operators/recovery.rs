@@ -12,7 +12,12 @@ use std::mem::replace;
 /// An operator that holds events of a vnode.
 pub(crate) trait Recoverable {
     /// Names the operator in checkpoints. It must not depend on what an update is likely to change.
-    fn name(&self) -> String;
+    fn name(&self) -> String {
+        self.kind()
+    }
+
+    /// What the operator has in common with itself after an update has renamed it.
+    fn kind(&self) -> String;
 
     /// Makes the operator follow the topic's time, and keep what checkpoints need.
     fn attach(&mut self, recovery: Recovery);
@@ -37,7 +42,7 @@ pub(crate) trait Recoverable {
 #[derive(Clone, Copy)]
 pub(crate) struct Contents {
     pub(super) first: RecordId,
-    /// The time of the first event.
+    /// The time of the oldest event. Replies can overtake each other, so that need not be the first.
     pub(super) opened_ns: u64,
     pub(super) checksum: u32,
 }
@@ -50,7 +55,10 @@ impl Contents {
     /// Adds the events of `later` to `contents`.
     pub(super) fn extend(contents: &mut Option<Self>, later: Self) {
         match contents {
-            Some(contents) => contents.checksum = contents.checksum.wrapping_add(later.checksum),
+            Some(contents) => {
+                contents.opened_ns = contents.opened_ns.min(later.opened_ns);
+                contents.checksum = contents.checksum.wrapping_add(later.checksum);
+            }
             None => *contents = Some(later),
         }
     }
@@ -59,6 +67,7 @@ impl Contents {
 /// What a checkpoint stores of one operator.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Mark {
+    pub(crate) kind: String,
     /// The time of the oldest event that the operator holds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) since_ns: Option<u64>,
@@ -124,10 +133,10 @@ pub(crate) struct Recovery {
     salt: u32,
     /// The last event, and how many steps it has taken here.
     last: (RecordId, u32),
-    /// The groups that have closed, as long as their records may be read again.
-    closed: Vec<Contents>,
+    /// The groups that have closed, each with the time of its result, as long as another operator may need that.
+    closed: Vec<(Contents, u64)>,
     /// Whether the result of another window or batch has arrived here.
-    pub(crate) has_results: bool,
+    has_results: bool,
     replay: Option<Replay>,
 }
 
@@ -146,18 +155,22 @@ impl Recovery {
         Self { salt: crc32fast::hash(name.as_bytes()), ..Self::default() }
     }
 
-    /// Returns the mark of an operator. `floor_ns` is the time from which a replay would read, if the operator's
-    /// results may be in other windows.
-    pub(crate) fn mark(operator: &mut dyn Recoverable, floor_ns: Option<u64>) -> Mark {
-        let (groups, closes_together) = (operator.open_groups(), operator.closes_together());
-        let closed = &mut operator.recovery().closed;
-        closed.retain(|group| floor_ns.is_some_and(|floor_ns| group.opened_ns >= floor_ns));
+    /// Returns the mark of an operator. Call it downstream first: `needed_ns` is the time of the oldest result that the
+    /// operators so far need in a replay, which would read the records from `floor_ns` on.
+    pub(crate) fn mark(operator: &mut dyn Recoverable, needed_ns: &mut Option<u64>, floor_ns: u64) -> Mark {
+        let (kind, groups, closes_together) = (operator.kind(), operator.open_groups(), operator.closes_together());
+        let Self { closed, has_results, .. } = operator.recovery();
+        closed.retain(|(group, time_ns)| group.opened_ns >= floor_ns && needed_ns.is_some_and(|it| *time_ns >= it));
+        let since_ns = groups.iter().map(|group| group.opened_ns).min();
+        if *has_results {
+            *needed_ns = closed.iter().map(|(group, _)| group.opened_ns).chain(since_ns).chain(*needed_ns).min();
+        }
         let begins = (!closes_together).then(|| Begins {
             open: IdList::new(groups.iter().map(|group| group.first)),
-            closed: IdList::new(closed.iter().map(|group| group.first)),
+            closed: IdList::new(closed.iter().map(|(group, _)| group.first)),
             checksum: groups.iter().fold(0, |sum, group| sum.wrapping_add(group.checksum)),
         });
-        Mark { since_ns: groups.iter().map(|group| group.opened_ns).min(), begins }
+        Mark { kind, since_ns, begins }
     }
 
     pub(crate) fn start_replay(&mut self, mark: Mark) {
@@ -216,7 +229,7 @@ impl Recovery {
         is_repeat: bool,
     ) -> Trace {
         if inner_level.is_none() {
-            self.closed.push(contents);
+            self.closed.push((contents, time_ns));
         }
         let id = contents.first.derive(self.salt.wrapping_add(inner_level.map_or(0, |level| level + 1)));
         let is_repeat = is_repeat || (inner_level.is_some() && self.is_replaying());

@@ -68,7 +68,7 @@ impl MockState {
     fn respond(&mut self, method: &str, path: &str, body: Value) -> (u16, Value) {
         self.key_calls += u32::from(path.starts_with("/v1/kv/"));
         match (method, path) {
-            ("GET", "/v1/self") => (200, json!(TaskIdentity::default())),
+            ("GET", "/v1/self") => (200, json!(TaskIdentity { connected: true, ..TaskIdentity::default() })),
             ("PUT", "/v1/delivery") => {
                 self.report = body;
                 (200, json!({}))

@@ -108,7 +108,7 @@ impl<'a, 'hub> Committer<'a, 'hub> {
 
     /// Commits what has changed, and returns how long the reader should then run undisturbed.
     async fn commit(&self) -> Result<Duration> {
-        let Partitions { sync, context, pending, .. } = self.partitions;
+        let Partitions { sync, context, .. } = self.partitions;
         let cursors = self.partitions.cursors();
         let vnode = cursors.first().and_then(|cursor| cursor.vnode.as_ref());
         if !(sync.has_checkpoints.get() && vnode.is_some_and(|it| self.is_exclusive || it.can_hold_events())) {
@@ -124,6 +124,8 @@ impl<'a, 'hub> Committer<'a, 'hub> {
         }
         let advance_time = self.needs_time(&cursors);
         if !advance_time && !cursors.iter().any(|cursor| cursor.is_uncommitted()) {
+            // The cursors that had results may have been discarded.
+            self.resume_reader(true);
             return Ok(Duration::ZERO);
         }
         drop(cursors);
@@ -133,23 +135,27 @@ impl<'a, 'hub> Committer<'a, 'hub> {
         let (settled, unsettled): (Vec<_>, Vec<_>) =
             self.partitions.cursors().into_iter().partition(|it| is_settled(it));
         let taken = Self::take(settled.into_iter().filter(|it| !it.is_replaying()).collect(), advance_time);
-        let (timeout, overdrawn) = match unsettled.is_empty() {
-            true => (MIN_SETTLE_TIMEOUT, 0),
-            false => (2 * self.settle_timeout.get(), self.overdrawn_bytes.get() + pending.bytes.get()),
-        };
+        self.resume_reader(unsettled.is_empty());
         drop(unsettled);
-        self.settle_timeout.set(timeout.min(MAX_SETTLE_TIMEOUT));
-        let overdrawn = overdrawn.min(MAX_UNCOMMITTED_BYTES);
-        self.overdrawn_bytes.set(overdrawn);
-        pending.bytes.set(overdrawn);
-        self.is_settling.set(false);
-        context.hub.wake();
         let state_bytes = taken.iter().map(|taken| taken.state.len()).sum::<usize>();
         let pause =
             (READ_SHARE * started.elapsed()).max(Duration::from_secs_f64(state_bytes as f64 / STATE_BYTES_PER_SECOND));
         let uploading = Instant::now();
         self.write_checkpoint(taken, advance_time).await?;
         Ok(pause.min(MAX_PAUSE).saturating_sub(uploading.elapsed()))
+    }
+
+    /// Lets the reader go on. If some results could not be taken, it may produce one more request's worth.
+    fn resume_reader(&self, has_taken_all: bool) {
+        let pending = &self.partitions.pending.bytes;
+        if has_taken_all {
+            pending.set(0);
+        }
+        self.overdrawn_bytes.set(pending.get().min(MAX_UNCOMMITTED_BYTES));
+        self.settle_timeout
+            .update(|last| if has_taken_all { MIN_SETTLE_TIMEOUT } else { MAX_SETTLE_TIMEOUT.min(2 * last) });
+        self.is_settling.set(false);
+        self.partitions.context.hub.wake();
     }
 
     async fn settle(&self) {

@@ -24,6 +24,8 @@ pub(super) struct Cursor<'a> {
     /// Whether the cluster lacks something of this cursor.
     is_uncommitted: Cell<bool>,
     pub(super) is_committing: Cell<bool>,
+    /// Whether records were gone when the cursor came to them.
+    pub(super) has_gap: Cell<bool>,
     /// `None` if the pipelines also hold the events of other sources.
     pub(super) vnode: Option<Vnode<'a>>,
     /// The time of the checkpoint from which the vnode is being rebuilt.
@@ -102,6 +104,7 @@ impl<'a> Cursor<'a> {
             // Without a committed offset, records that expire while the flow is stopped would not count as lost.
             is_uncommitted: state.is_none().into(),
             is_committing: Cell::new(false),
+            has_gap: Cell::new(false),
             vnode,
             replay_until_ns: state.map(|state| state.time_ns).into(),
             topic_ns: Cell::new(0),

@@ -119,7 +119,7 @@ impl<'a> Partitions<'a> {
         self.request_reopen();
     }
 
-    fn discard(&self, number: u32) {
+    pub(super) fn discard(&self, number: u32) {
         let cursor = self.held.borrow_mut().remove(&number);
         cursor.inspect(|cursor| cursor.ledger.abandon());
     }

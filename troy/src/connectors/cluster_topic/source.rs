@@ -62,12 +62,15 @@ pub(super) async fn run(connector: &ClusterTopic, context: Context<'_>, socket: 
         loop {
             tokio::select! {
                 biased;
-                () = context.wait_for_phase(Phase::Draining) => return Ok(()),
+                () = context.wait_for_phase(Phase::Draining) => break,
                 _ = assignment.changed() => {}
                 () = partitions.sync.reopen.notified() => {}
                 Err(error) = read(connector, &partitions, &committer, &has_started) => return Err(error),
             }
         }
+        // A replay that has not finished can commit nothing, so a stop must not wait for its results.
+        partitions.cursors().iter().filter(|it| it.is_replaying()).for_each(|it| partitions.discard(it.number()));
+        Ok(())
     };
     tokio::select! {
         never = partitions.watch_assignment(), if has_vnodes => match never {},
@@ -197,6 +200,13 @@ impl<'a, 'hub> Reader<'a, 'hub> {
         if diverged.is_empty() {
             return drop(known.remove(&cursor.number()));
         }
+        // Reading everything again would not bring those records back, but would repeat the results of other groups.
+        if cursor.has_gap.get() {
+            let windows = diverged.join("`, `");
+            let error =
+                anyhow!("open groups of `{windows}` have lost records; those that began in the gap are dropped");
+            return self.partitions.context.log_error(&error);
+        }
         log_line(format_args!(
             "warning: connector {}: the records of partition {} now fall into other groups of `{}`, so some of them \
              may count twice",
@@ -262,6 +272,7 @@ impl<'a, 'hub> Reader<'a, 'hub> {
             );
         }
         if let Some((_, cursor, index)) = self.outlets.get(partition) {
+            cursor.has_gap.update(|has_gap| has_gap || *reason != GapReason::Restore);
             cursor.advance(*index, *to);
             self.finish_replay(cursor).await;
         }

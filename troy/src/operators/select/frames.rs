@@ -106,7 +106,7 @@ impl GroupStep<'_> {
     pub(super) fn tick(&mut self, group: &mut Group) -> Result<bool> {
         let window = &self.statement.windows[0];
         Ok(window.on_tick(&mut group.frames[0].progress, self.event)?
-            && (self.close(group, 0)? || (window.is_aligned && group.is_empty())))
+            && (self.close(group, 0)? || ((window.is_aligned || group.is_late) && group.is_empty())))
     }
 
     /// Closes all frames, even incomplete ones. They are empty afterwards, even after an error.

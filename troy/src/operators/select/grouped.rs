@@ -2,7 +2,7 @@
 
 use super::Statement;
 use super::frames::{Group, GroupStep};
-use crate::event::{Event, EventId, Outcome, Port, RecordId, Trace};
+use crate::event::{Event, EventId, Outcome, Port, RecordId, Trace, Watchers};
 use crate::operators::recovery::{Admission, Contents, Recoverable, Recovery};
 use crate::operators::window::{Span, Window, next_multiple};
 use crate::operators::{DrainMode, EmittedEvents, Operator, TICK_INTERVAL_NS};
@@ -168,7 +168,14 @@ impl Operator for GroupedSelect {
     fn on_tick(&mut self, now: u64, out: &mut EmittedEvents) -> Result<()> {
         let mut result = Ok(());
         if self.statement.closes_on_tick() {
+            // A replay rebuilds windows that close together by their time alone, so it must find all their records for
+            // as long as one of their results is needed.
+            let (mut all, first_result) = (Watchers::default(), out.len());
+            if self.recovery.is_some() && self.closes_together() {
+                self.groups.values().flat_map(|group| &group.frames).for_each(|frame| all.hold_back(&frame.watchers));
+            }
             result = self.sweep(now, out, |step, group| step.tick(group));
+            out[first_result..].iter_mut().for_each(|(_, event)| event.watchers.hold_back(&all));
         }
         if !(self.age_checked.start..self.age_checked.end).contains(&now) {
             result = self.flush_expired(now, out).and(result);
@@ -216,8 +223,12 @@ impl Operator for GroupedSelect {
 impl Recoverable for GroupedSelect {
     fn name(&self) -> String {
         let select = &self.statement.ast.stmt;
-        let windows = Vec::from_iter(select.windows.iter().map(|window| window.id.to_string()));
-        format!("{}[{}] into {}", select.from.0, windows.join(", "), select.into.0)
+        format!("{}{} into {}", select.from.0, self.kind(), select.into.0)
+    }
+
+    fn kind(&self) -> String {
+        let windows = Vec::from_iter(self.statement.ast.stmt.windows.iter().map(|window| window.id.to_string()));
+        format!("[{}]", windows.join(", "))
     }
 
     fn attach(&mut self, recovery: Recovery) {
