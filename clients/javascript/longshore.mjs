@@ -241,7 +241,8 @@ export class Client {
           gaps.push(item.gap);
         } else if (item.progress) {
           origin = { from: item.progress.position, topic_id: item.progress.topic_id };
-          yield { records: records.splice(0), gaps: gaps.splice(0), position: item.progress.position };
+          const position = `${item.progress.topic_id}@${item.progress.position}`;
+          yield { records: records.splice(0), gaps: gaps.splice(0), position };
           if (item.progress.caught_up && !follow) return;
         }
       }

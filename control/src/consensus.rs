@@ -16,7 +16,7 @@
 //! | `proposals`, `reads`, `forward`, `confirm`, `freshness` | writes and reads |
 //! | `bootstrap`, `join`, `floor`, `membership`, `leader_transfer`, `disk_guard` | membership and leadership |
 //! | `reversion` | a member that has lost part of its log |
-//! | `machine`, `compaction`, `snapshot_transfer` | the applied state, log compaction and snapshot transfer |
+//! | `machine`, `segment_writer`, `compaction`, `snapshot_transfer` | the applied state, its older records, log compaction and snapshot transfer |
 //! | `rpc`, `messages`, `adapter` | requests from other nodes, and the openraft integration |
 //! | `status`, `health`, `metrics` | observability |
 
@@ -43,6 +43,7 @@ mod proposals;
 mod reads;
 mod reversion;
 mod rpc;
+mod segment_writer;
 mod snapshot_transfer;
 mod start;
 mod status;

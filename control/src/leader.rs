@@ -9,7 +9,7 @@
 //! leases     state + clock ─────────────────────▶ RevokeLease
 //! ephemeral  state + clock ─────────────────────▶ RemoveExpiredWorkers
 //! retention  state + clock ─────────────────────▶ Expire
-//! quotas     state + memory of voters ──────────▶ SetDefaultQuotas
+//! quotas     state + memory and disks of voters ▶ SetDefaultQuotas
 //! level      state + group ─────────────────────▶ SetLevel
 //! problems   state + diagnostics + clock ───────▶ Problem
 //! webhooks   events + scans ────────────────────▶ HTTP POST, Webhook
@@ -39,6 +39,7 @@ use crate::lifecycle::Lifecycle;
 use crate::options::Timers;
 use crate::peers::Peers;
 use crate::problems::Problems;
+use crate::resources::history::History;
 use crate::secret_keys::SecretKeys;
 use longshore_state::{Command, Outcome};
 use longshore_transport::DialOptions;
@@ -86,7 +87,14 @@ impl LeaderContext {
     }
 
     /// Spawns all leader loops.
-    pub(crate) fn spawn(&self, lifecycle: &Lifecycle, dial: DialOptions, keys: &SecretKeys, problems: Problems) {
+    pub(crate) fn spawn(
+        &self,
+        lifecycle: &Lifecycle,
+        dial: DialOptions,
+        keys: &SecretKeys,
+        problems: Problems,
+        history: History,
+    ) {
         lifecycle.spawn("membership loop", members::run(self.clone()));
         lifecycle.spawn("owners loop", owners::run(self.clone()));
         lifecycle.spawn("placement loop", placement::run(self.clone()));
@@ -94,6 +102,7 @@ impl LeaderContext {
         lifecycle.spawn("lease loop", leases::run(self.clone()));
         lifecycle.spawn("ephemeral workers loop", ephemeral::run(self.clone()));
         lifecycle.spawn("topic retention loop", retention::run(self.clone()));
+        lifecycle.spawn("segment retention loop", retention::trim_segments(self.clone(), history));
         lifecycle.spawn("quota loop", quotas::run(self.clone()));
         lifecycle.spawn("feature level loop", level::run(self.clone()));
         let (announced, scans) = watch::channel(());

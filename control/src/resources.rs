@@ -5,6 +5,7 @@ pub(crate) mod audit;
 pub(crate) mod blobs;
 pub(crate) mod deltas;
 pub(crate) mod files;
+pub(crate) mod history;
 pub(crate) mod kv;
 pub(crate) mod membership;
 pub(crate) mod snapshot_download;

@@ -5,7 +5,9 @@ use super::review::print_next_steps;
 use anyhow::Context as _;
 use longshore_archive::ArchiveDir;
 use longshore_cli::args::snapshot::Restore;
-use longshore_cli::commands::snapshot::{Backup, BackupJson, archive_dir, digests, find_missing, print, to_json};
+use longshore_cli::commands::snapshot::{
+    Backup, BackupJson, archive_dir, check_records, digests, find_missing, print, to_json,
+};
 use longshore_cli::error::{CliError, Exit};
 use longshore_cli::output::{self, Format, format_size};
 use longshore_storage::RestoreReview;
@@ -43,6 +45,12 @@ pub(crate) async fn restore(args: &Restore, format: Format) -> anyhow::Result<()
         && !args.force
     {
         check_secret(&verified, secret_file)?;
+    }
+    if let Err(error) = check_records(&verified)
+        && !args.force
+    {
+        let message = format!("{error}; nothing was changed. To restore with gaps in those topics, pass --force");
+        return Err(CliError::new(Exit::Conflict, message).into());
     }
     // As on a node's first start, because a worker's apps must be able to traverse the parent directories.
     crate::run::create_private_dir(&dir.path)?;

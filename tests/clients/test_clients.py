@@ -171,11 +171,15 @@ class Suite(unittest.TestCase):
 
     def test_a_read_fails_when_its_topic_is_deleted(self) -> None:
         pages = self.client().read("deleted")
-        pages.next()
+        position = pages.next()["position"]
+        self.assertEqual(self.records("deleted", start=position), [])
         self.cluster.api("DELETE /v1/topics/deleted")
         with self.fails("not_found"):
             while True:
                 pages.next()
+        self.cluster.api("PUT /v1/topics/deleted", {})
+        with self.fails("not_found"):
+            self.records("deleted", start=position)
 
     def test_tasks_become_ready_and_answer_requests(self) -> None:
         for worker in self.sockets:

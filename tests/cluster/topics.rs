@@ -5,4 +5,5 @@ mod chat;
 mod defaults;
 mod faults;
 mod full_disk;
+mod history;
 mod outbox;

@@ -220,6 +220,19 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("client", vec![challenge.clone(), [&challenge[..], &welcome].concat(), welcome, framed(&encode(&reject()))]),
         ("certificate", vec![vec![0x30, 2, 0x30, 0]]),
         ("map_frames", vec![b"\0\0\0\x07\x01\0\0\x01\x02hi\0\0\0\x05\x03\0\0\0\0".into()]),
+        (
+            "segment",
+            vec![
+                [
+                    &b"\x01\x01LSHTOP1\n"[..],
+                    &[0; 8],
+                    &[1, 0, 0, 0, 1, 0, 0, 0],
+                    &crc32fast::hash(b"x").to_le_bytes(),
+                    b"x",
+                ]
+                .concat(),
+            ],
+        ),
         ("docker_output", vec![b"\x01\0\0\0\0\0\0\x03out\x02\0\0\0\0\0\0\x03err".into()]),
         ("msgpack", vec![b"\x82\xa1a\x94\xc0\xff\xcd\x01\0\xca\0\0\0\0\xc4\x01b\xd9\x01c".into()]),
         ("data_tar", tars()),

@@ -40,7 +40,8 @@ requests! {
     pub struct RecordsQuery {
         /// Comma-separated partition numbers; all partitions by default.
         pub partition: Option<String>,
-        /// Where to start: `start` (the default), `end`, an offset, or a position such as `0:17,3:9`.
+        /// Where to start: `start` (the default), `end`, an offset, or a position such as `0:17,3:9`. A
+        /// position may start with the topic's id, as in `52@0:17,3:9`, which has the effect of `topic_id`.
         pub from: Option<String>,
         /// Starts at this consumer group's offsets instead of `from`. Reading does not commit offsets.
         pub group: Option<String>,
@@ -162,6 +163,8 @@ pub enum GapReason {
     Retention,
     /// A restore skipped the offsets. Records appended after the restored snapshot are lost.
     Restore,
+    /// The records were in a file that is damaged or missing on every control node.
+    Damage,
     /// A reason from a later release.
     #[default]
     #[serde(other)]

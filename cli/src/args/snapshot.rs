@@ -30,7 +30,7 @@ pub struct Restore {
     pub file: PathBuf,
     #[command(flatten)]
     pub node: StoppedNode,
-    /// Restore even if the node's secret cannot decrypt the snapshot's secrets and webhooks
+    /// Restore even if the node's secret cannot decrypt the snapshot's secrets and webhooks, or files of its topics are missing
     #[arg(long)]
     pub force: bool,
 }

@@ -76,7 +76,18 @@ pub(crate) async fn save(remote: &Remote, file: &Path, no_archives: bool) -> any
     if !is_stdout {
         print(&backup, file, remote.format, "saved")?;
     }
-    result.and_then(|()| check_keys(&backup.summary))
+    result.and_then(|()| check_keys(&backup.summary)).and_then(|()| check_records(&backup.summary))
+}
+
+/// Fails if the snapshot lacks some of the older records of its topics.
+pub fn check_records(summary: &Summary) -> anyhow::Result<()> {
+    let count = summary.damaged_segments;
+    ensure!(
+        count == 0,
+        "files of topic records that are missing or damaged: {count}. A scheduled snapshot has them in the directory \
+         FILE.topics, which must be beside it"
+    );
+    Ok(())
 }
 
 /// Fails if the control nodes could not add a needed key. Before 0.10.0, they added none, and the key was saved apart.
@@ -114,6 +125,7 @@ pub(crate) fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
     let invalid: Vec<String> =
         if dir.0.exists() { missing.iter().map(Digest::to_string).collect() } else { Vec::new() };
     let status = match (missing.is_empty(), has_all_keys(&summary)) {
+        _ if summary.damaged_segments > 0 => "lacks records of its topics",
         (true, true) => "is complete",
         (true, false) => "lacks the key of its secrets",
         (false, true) => "lacks archives",
@@ -122,7 +134,7 @@ pub(crate) fn verify(file: &Path, format: Format) -> anyhow::Result<()> {
     let backup = Backup { summary, missing };
     print(&backup, file, format, status)?;
     ensure!(invalid.is_empty(), "{}: these archives are missing or corrupt: {}", dir.0.display(), invalid.join(", "));
-    check_keys(&backup.summary)
+    check_keys(&backup.summary).and_then(|()| check_records(&backup.summary))
 }
 
 /// Returns the archive directory of a snapshot file, following symlinks such as `latest.snap`.

@@ -167,6 +167,7 @@ fn describe_gap(RecordGap { partition, from, to, reason }: &RecordGap) -> String
     let cause = match reason {
         GapReason::Retention => "were dropped by retention",
         GapReason::Restore => "were skipped by a restore; records written after the snapshot are lost",
+        GapReason::Damage => "are lost, because their file is damaged or missing on every control node",
         GapReason::Other => "are missing",
     };
     format!("gap in partition {partition}: offsets {from} to {} {cause}", to.saturating_sub(1))

@@ -263,7 +263,7 @@ class Client:
                     gaps.append(item["gap"])
                 elif progress := item.get("progress"):
                     origin = {"from": progress["position"], "topic_id": progress["topic_id"]}
-                    yield Page(records, gaps, progress["position"])
+                    yield Page(records, gaps, "{topic_id}@{position}".format(**progress))
                     if progress["caught_up"] and not follow:
                         return
                     records, gaps = [], []

@@ -56,6 +56,7 @@ async fn reclaim_space(
     let (state, applied) = engine.view.state_with_position();
     let usage = Usage {
         data_bytes: state.data_bytes(),
+        snapshot_bytes: state.memory_bytes(),
         new_log_bytes: engine.log.bytes_after(snapshot) as u64,
         low_disk_free: engine.disk.free_and_total_bytes().filter(|_| is_disk_low).map(|(free, _)| free),
     };
@@ -111,7 +112,7 @@ fn purge_index(engine: &Engine, snapshot: u64) -> Option<u64> {
     let upto =
         if bytes > limits.max_retained_bytes { target } else { engine.retained_snapshot.cap_purge_index(target) };
     let (purged, _) = log.bounds();
-    let min_step = limits.trailing_entries / 10;
+    let min_step = if excess.is_some() { 0 } else { limits.trailing_entries / 10 };
     purged.is_none_or(|purged| purged.index + min_step < upto).then_some(upto)
 }
 

@@ -7,6 +7,8 @@
 //!                             too few have space ─▶ reject writes as `no_space`, and name the nodes
 //! ```
 //!
+//! Records are rejected earlier, by the node that receives them, so that they leave room for all other writes.
+//!
 //! If all disks are full, the leader stays in place so that linearizable reads keep working. It also commits the
 //! commands that free space.
 
@@ -19,6 +21,7 @@ use longshore_storage::SpaceLevel;
 use longshore_wire::peer::NodeHealth;
 use longshore_wire::{Code, Failure, NodeId, class, decode};
 use std::collections::BTreeSet;
+use std::sync::PoisonError;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -41,6 +44,12 @@ pub(super) fn admit_as_leader(engine: &Engine, entry: &[u8]) -> Result<(), Failu
     let has_spare_segment = engine.log.space_error().borrow().is_none();
     let required = if has_spare_segment { SpacePriority::Automatic } else { SpacePriority::Operator };
     if failure.code == Code::NoSpace && space_priority(entry) >= required { Ok(()) } else { Err(failure) }
+}
+
+/// # Errors
+/// `NoSpace` if the disks of too many voters have no room for records.
+pub(super) fn admit_records(engine: &Engine) -> Result<(), Failure> {
+    engine.record_block.lock().unwrap_or_else(PoisonError::into_inner).clone().map_or(Ok(()), Err)
 }
 
 /// Checks the disks periodically, and whenever the local disk's level changes, until the group stops.
@@ -68,20 +77,29 @@ async fn check_disks(group: &Group) {
     let engine = group.engine();
     let is_low = engine.disk.level() < SpaceLevel::Sufficient;
     let status = group.status();
-    if !is_low && !status.is_leader {
+    let has_room = engine.disk.has_room_for_records();
+    let set_record_block = |failure| *engine.record_block.lock().unwrap_or_else(PoisonError::into_inner) = failure;
+    if !is_low && has_room && !status.is_leader {
+        set_record_block(None);
         engine.raft.runtime_config().elect(true);
         engine.write_block.set(None);
         return;
     }
     let others: BTreeSet<NodeId> = status.voters.iter().copied().filter(|node| *node != engine.node).collect();
     let reports = query_disks(group, &others).await;
-    let mut low_on_space: BTreeSet<NodeId> = reports.iter().filter(|(_, low)| *low).map(|(node, _)| *node).collect();
-    let with_space: BTreeSet<NodeId> = reports.iter().filter(|(_, low)| !*low).map(|(node, _)| *node).collect();
+    let those = |test: fn(&NodeHealth) -> bool| -> BTreeSet<NodeId> {
+        reports.iter().filter(|(_, health)| test(health)).map(|(node, _)| *node).collect()
+    };
+    let (mut low_on_space, with_space) = (those(|health| health.disk_short), those(|health| !health.disk_short));
     engine.raft.runtime_config().elect(!is_low || with_space.is_empty());
     if is_low && status.voters.contains(&engine.node) {
         low_on_space.insert(engine.node);
     }
     let majority = status.voters.len() / 2 + 1;
+    let mut without_room = those(|health| health.refuses_records);
+    without_room.extend((!has_room && status.voters.contains(&engine.node)).then_some(engine.node));
+    let lacks_room = !without_room.is_empty() && status.voters.len().saturating_sub(without_room.len()) < majority;
+    set_record_block(lacks_room.then(|| no_room_failure(group, &without_room)));
     // Voters that do not respond count as having space, unless all that respond have none.
     let majority_lacks_space =
         status.voters.len().saturating_sub(low_on_space.len()) < majority || (is_low && with_space.is_empty());
@@ -100,14 +118,14 @@ async fn check_disks(group: &Group) {
     }
 }
 
-/// Returns each node that responds, and whether its disk is nearly full.
-async fn query_disks(group: &Group, nodes: &BTreeSet<NodeId>) -> Vec<(NodeId, bool)> {
+/// Returns the health of each node that responds.
+async fn query_disks(group: &Group, nodes: &BTreeSet<NodeId>) -> Vec<(NodeId, NodeHealth)> {
     let mut requests = JoinSet::new();
     for node in nodes.iter().copied() {
         let peers = group.engine().peers.clone();
         requests.spawn(async move {
             let reply = peers.request(node, class::RAFT_HEALTH, Bytes::new(), HEALTH_REQUEST_TIMEOUT).await.ok()?;
-            Some((node, decode::<NodeHealth>(&reply).ok()?.disk_short))
+            Some((node, decode::<NodeHealth>(&reply).ok()?))
         });
     }
     requests.join_all().await.into_iter().flatten().collect()
@@ -123,6 +141,15 @@ fn no_space_failure(group: &Group, low_on_space: &BTreeSet<NodeId>) -> Failure {
         "the disks of too many control nodes are nearly full ({}); free some space there to resume writes{}",
         names.join(", "),
         if low_on_space.contains(&group.engine().node) { format!("; on the leader: {disk}") } else { String::new() },
+    );
+    Failure::new(Code::NoSpace, message)
+}
+
+fn no_room_failure(group: &Group, without_room: &BTreeSet<NodeId>) -> Failure {
+    let state = group.state();
+    let names = Vec::from_iter(without_room.iter().map(|node| state.nodes().node_name(*node))).join(", ");
+    let message = format!(
+        "the disks of too many control nodes are nearly full ({names}), so topics take no more records; reduce a topic's retention, delete one, or free some space there"
     );
     Failure::new(Code::NoSpace, message)
 }

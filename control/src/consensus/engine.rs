@@ -9,7 +9,7 @@ use super::reversion::ReversionGuard;
 use super::snapshot_transfer::{RetainedSnapshot, SnapshotReceiver};
 use super::status::Leadership;
 use crate::peers::Peers;
-use longshore_storage::{DiskSpace, Log, Snapshots};
+use longshore_storage::{DiskSpace, Log, Snapshots, TopicFiles};
 use longshore_wire::{Code, Failure, NodeId};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -26,6 +26,7 @@ pub(super) struct Engine {
     /// Read access to the applied state.
     pub(super) view: StateView,
     pub(super) snapshots: Snapshots,
+    pub(super) topic_files: TopicFiles,
     /// The sessions with the other control nodes.
     pub(super) peers: Peers,
     /// Publishes the current leader and term.
@@ -54,6 +55,8 @@ pub(super) struct Engine {
     pub(super) disk: DiskSpace,
     /// Rejects proposals on the leader while disk space is low.
     pub(super) write_block: WriteBlock,
+    /// The failure with which this node rejects appends, while too many disks have no room for records.
+    pub(super) record_block: Mutex<Option<Failure>>,
 }
 
 impl Engine {
@@ -170,7 +173,7 @@ impl Default for CompactionLimits {
             // About what a restart replays in a second or two.
             snapshot_threshold_bytes: 64 * MIB,
             snapshot_growth_factor: 1,
-            purge_threshold_bytes: 256 * MIB,
+            purge_threshold_bytes: 192 * MIB,
             trailing_bytes: 128 * MIB,
             max_retained_bytes: 1024 * MIB,
         }

@@ -4,7 +4,7 @@ use super::Group;
 use crate::clock;
 use bytes::Bytes;
 use longshore_spawn::JoinSet;
-use longshore_storage::{Log, LogError, SpaceLevel};
+use longshore_storage::{Log, LogError, Shortfall, SpaceLevel, TopicFiles};
 use longshore_wire::info::DiskFault;
 use longshore_wire::peer::NodeHealth;
 use longshore_wire::{Code, Failure, NodeId, class, decode};
@@ -93,6 +93,15 @@ impl Group {
         ]
     }
 
+    pub(crate) fn topic_files(&self) -> &TopicFiles {
+        &self.engine().topic_files
+    }
+
+    /// Whether this node can store this many bytes, and still accept writes.
+    pub(crate) fn has_room(&self, bytes: u64) -> bool {
+        self.engine().disk.fits(bytes)
+    }
+
     pub(crate) fn upload_room(&self) -> Option<u64> {
         self.engine().disk.upload_room()
     }
@@ -109,7 +118,11 @@ impl Group {
         let (disk_free, disk_total) = self.engine().disk.free_and_total_bytes().unzip();
         let age = storage.snapshot.and_then(|snapshot| snapshot.age);
         let (_, last) = self.engine().log.bounds();
+        let Shortfall { missing, damaged_topics } = self.topic_files().shortfall(self.state().topics());
         NodeHealth {
+            missing_segments: missing,
+            damaged_topics,
+            refuses_records: !self.engine().disk.has_room_for_records(),
             last: last.map(|last| last.index),
             applied: status.applied,
             log_bytes: storage.log_bytes(),
@@ -130,9 +143,14 @@ impl Group {
         }
     }
 
-    /// Asks all control nodes which of them could take a write now.
+    /// Asks all control nodes which of them could take a write now, and have all records.
     pub(crate) async fn writable_nodes(&self) -> BTreeSet<NodeId> {
-        self.health_of_all().await.into_iter().filter_map(|(node, health)| health.can_write().then_some(node)).collect()
+        let is_complete = |health: &NodeHealth| health.can_write() && health.missing_segments == 0;
+        self.health_of_all()
+            .await
+            .into_iter()
+            .filter_map(|(node, health)| is_complete(&health).then_some(node))
+            .collect()
     }
 
     /// The health of all control nodes. Nodes that do not respond in time are omitted.

@@ -16,7 +16,7 @@ mod view;
 pub(crate) use events::{Cursor, Event, EventKind, Gap, MembershipEvents, MembershipView, RaftRole};
 pub(crate) use view::StateView;
 
-use longshore_state::{EntryError, LEVEL, Outcome, State};
+use longshore_state::{EntryError, LEVEL, Outcome, State, Topics};
 use longshore_storage::{Entry, Payload, SnapshotFile, SnapshotFileError, SnapshotMetadata, Snapshots};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -87,6 +87,10 @@ impl StateMachine {
         &self.snapshots
     }
 
+    pub(crate) const fn topics(&self) -> &Topics {
+        self.state.topics()
+    }
+
     /// Applies the next committed entry and returns one outcome per proposal. Readers see the change after
     /// [`StateMachine::publish`].
     ///
@@ -148,7 +152,7 @@ impl StateMachine {
 impl StateImage {
     /// A lower bound for the size of the snapshot file.
     pub(crate) fn min_bytes(&self) -> u64 {
-        self.state.data_bytes()
+        self.state.memory_bytes()
     }
 
     pub(crate) const fn snapshots(&self) -> &Snapshots {

@@ -15,12 +15,13 @@ use super::metrics::GroupMetrics;
 use super::proposals;
 use super::reads;
 use super::reversion::{self, ReversionGuard};
+use super::segment_writer::SegmentWriter;
 use super::snapshot_transfer::{RetainedSnapshot, SnapshotReceiver};
 use super::status::Leadership;
 use crate::peers::Peers;
 use futures_util::FutureExt as _;
 use longshore_state::{BinaryTooOldError, State};
-use longshore_storage::{DiskSpace, LOG_DIR, Log, LogError, SNAPSHOT_DIR, SnapshotFileError};
+use longshore_storage::{DiskSpace, LOG_DIR, Log, LogError, SNAPSHOT_DIR, SnapshotFileError, TOPIC_DIR, TopicFiles};
 use longshore_wire::Failure;
 use longshore_wire::handshake::Membership;
 use longshore_wire::peer::Join;
@@ -147,7 +148,7 @@ impl Group {
     /// # Errors
     /// See [`GroupError`].
     pub(crate) async fn start(options: GroupOptions) -> Result<Self, GroupError> {
-        let (log, mut machine) = open(options.dir.clone()).await?;
+        let (log, mut machine, topic_files) = open(options.dir.clone()).await?;
         machine.level = options.me.level;
         check_cluster(&options, &machine.view().state())?;
         let view = machine.view();
@@ -163,7 +164,12 @@ impl Group {
             snapshots: snapshots.clone(),
             advertised: advertised.clone(),
         };
-        let store = MachineStore { machine, retained_snapshot: retained_snapshot.clone(), disk: options.disk.clone() };
+        let store = MachineStore {
+            machine,
+            retained_snapshot: retained_snapshot.clone(),
+            disk: options.disk.clone(),
+            segments: SegmentWriter::new(topic_files.clone()),
+        };
         let raft =
             Raft::new(options.me.node, Arc::new(build_raft_config(&options)?), network, LogStore(log.clone()), store);
         let raft = raft.await.map_err(|error| match view.apply_error() {
@@ -177,6 +183,7 @@ impl Group {
             log,
             view,
             snapshots,
+            topic_files,
             peers: options.peers.clone(),
             leadership: watch::Sender::new(Leadership::default()),
             last_leader_contact: Mutex::new(Instant::now()),
@@ -192,6 +199,7 @@ impl Group {
             limits: options.limits,
             disk: options.disk,
             write_block: WriteBlock::default(),
+            record_block: Mutex::default(),
         };
         let group = spawn_loops(Arc::new(engine), options.election.1 * 2);
         options.peers.set_banned(group.state().auth().banned_control_nodes());
@@ -200,20 +208,26 @@ impl Group {
         group.spawn_loop(freshness::refresh_loop(group.clone()));
         let exchange = reversion::run(group.clone(), options.dir);
         group.spawn_loop(group.engine().stop.clone().run_until_cancelled_owned(exchange).map(drop));
-        let is_initialized = group.is_initialized().await?;
+        group.join_if_needed(options.bootstrap, options.me).await?;
+        Ok(group)
+    }
+
+    /// Starts to look for the cluster, unless this node knows it or is to create it.
+    async fn join_if_needed(&self, bootstrap: bool, me: Join) -> Result<(), GroupError> {
+        let is_initialized = self.is_initialized().await?;
         if !is_initialized {
-            let membership = if options.bootstrap { Membership::Bootstrapping } else { Membership::Empty };
-            options.peers.me().set_membership(membership);
+            let membership = if bootstrap { Membership::Bootstrapping } else { Membership::Empty };
+            self.engine().peers.me().set_membership(membership);
         }
-        if options.bootstrap || (is_initialized && group.knows_cluster().await?) {
-            return Ok(group);
+        if bootstrap || (is_initialized && self.knows_cluster().await?) {
+            return Ok(());
         }
-        if options.peers.uris().is_empty() {
-            group.stop(EMPTY_GROUP_STOP_TIMEOUT).await;
+        if self.engine().peers.uris().is_empty() {
+            self.stop(EMPTY_GROUP_STOP_TIMEOUT).await;
             return Err(GroupError::NoCluster);
         }
-        group.spawn_loop(join::join_cluster(group.clone(), options.me));
-        Ok(group)
+        self.spawn_loop(join::join_cluster(self.clone(), me));
+        Ok(())
     }
 
     /// Whether this node has a log or a vote.
@@ -235,14 +249,14 @@ impl Group {
 }
 
 /// Opens the log and the state machine on a blocking thread, and checks that no entries are missing between them.
-async fn open(dir: PathBuf) -> Result<(Log, StateMachine), GroupError> {
+async fn open(dir: PathBuf) -> Result<(Log, StateMachine, TopicFiles), GroupError> {
     let opened = longshore_spawn::spawn_blocking(move || {
         let io = |cause: std::io::Error| GroupError::Log(StorageError(format!("{}: {cause}", dir.display())));
         std::fs::create_dir_all(&dir).map_err(io)?;
         let machine = StateMachine::restore(&dir.join(SNAPSHOT_DIR))?;
         let log = Log::open(&dir.join(LOG_DIR))?;
         check_no_gap(&dir, &log, &machine)?;
-        Ok((log, machine))
+        Ok((log, machine, TopicFiles::open(dir.join(TOPIC_DIR)).map_err(io)?))
     });
     opened
         .await

@@ -14,6 +14,7 @@ use crate::rejections::Rejections;
 use crate::resources::audit;
 use crate::resources::blobs::{Blobs, Replication};
 use crate::resources::files::Files;
+use crate::resources::history::History;
 use crate::resources::kv::Kv;
 use crate::resources::snapshot_schedule::Schedule;
 use crate::resources::topics::Topics;
@@ -317,6 +318,7 @@ impl CoreComponents {
             router: dependents.router.clone(),
             requests: dependents.requests.clone(),
             replication: Arc::clone(&dependents.replication),
+            history: dependents.topics.history.clone(),
             files: dependents.files.clone(),
             secret_keys: dependents.secret_keys.clone(),
             upgrader: dependents.control_upgrader.clone(),
@@ -393,7 +395,7 @@ impl CoreComponents {
             requests: WorkerRequests::new(router.clone()),
             router,
             kv: Kv::new(group.clone()),
-            topics: Topics::new(group.clone()),
+            topics: Topics::new(group.clone(), History::new(group.clone(), peers.clone())),
             credential_usage: CredentialUsage {
                 me: node,
                 group: group.clone(),
@@ -448,6 +450,8 @@ impl CoreComponents {
         lifecycle.spawn("quorum watch", quorum.clone().run(self.group.clone()));
         lifecycle.spawn("credential loop", dependents.live_sessions.clone().run());
         lifecycle.spawn("archive loop", Arc::clone(&dependents.replication).run());
+        let history = &dependents.topics.history;
+        lifecycle.spawn("topic file loop", history.clone().run());
         lifecycle.spawn("file loop", dependents.files.clone().run());
         lifecycle.spawn_task(dependents.control_upgrader.clone().keep_own_binaries_later());
         lifecycle.spawn("secret key loop", dependents.secret_keys.clone().run());
@@ -469,13 +473,14 @@ impl CoreComponents {
         let registration_loop = consensus::maintain_registration(self.group.clone(), self.registration.clone());
         lifecycle.spawn("registration loop", registration_loop);
         let leader = LeaderContext::new(self.group.clone(), self.peers.clone(), quorum.clone(), self.timers.clone());
-        leader.spawn(lifecycle, self.dial.clone(), keys, dependents.problems.clone());
+        leader.spawn(lifecycle, self.dial.clone(), keys, dependents.problems.clone(), history.clone());
         let members_file_loop = consensus::persist_members(self.dir.clone(), self.group.clone());
         let audit_loop =
             audit::run(self.group.clone(), self.registration.node, self.dir.clone(), lifecycle.stop_token().clone());
         lifecycle.spawn_graceful("audit loop", audit_loop);
         lifecycle.spawn("members file", members_file_loop);
-        lifecycle.spawn("snapshots", schedule.run(self.group.clone(), self.blobs.clone(), keys.clone()));
+        lifecycle
+            .spawn("snapshots", schedule.run(self.group.clone(), self.blobs.clone(), history.clone(), keys.clone()));
     }
 }
 

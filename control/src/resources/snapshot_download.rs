@@ -1,8 +1,10 @@
 //! Streams a snapshot of the whole state to a client that saves it.
 
+use super::history::History;
 use crate::consensus::Group;
 use crate::secret_keys::SecretKeys;
 use bytes::Bytes;
+use longshore_state::{Segment, SegmentFiles as _};
 use longshore_storage::saved_snapshot;
 use longshore_wire::{Code, Failure};
 use std::io::{self, BufWriter, Write};
@@ -27,7 +29,11 @@ static DOWNLOAD_PERMITS: Semaphore = Semaphore::const_new(MAX_DOWNLOADS);
 /// # Errors
 /// [`Code::Busy`] if there are too many downloads, [`Code::NoQuorum`] without a quorum. An error in the stream means
 /// that the snapshot is incomplete.
-pub(crate) async fn download(group: &Group, keys: &SecretKeys) -> Result<ReceiverStream<io::Result<Bytes>>, Failure> {
+pub(crate) async fn download(
+    group: &Group,
+    history: History,
+    keys: &SecretKeys,
+) -> Result<ReceiverStream<io::Result<Bytes>>, Failure> {
     let permit = DOWNLOAD_PERMITS.try_acquire().map_err(|_| {
         Failure::new(
             Code::Busy,
@@ -38,15 +44,26 @@ pub(crate) async fn download(group: &Group, keys: &SecretKeys) -> Result<Receive
     })?;
     group.read_index().await?;
     super::tickets::ensure_ticket_key(group).await;
+    let pin = history.files().pin();
     let (state, applied) = group.state_with_position();
     let keys = keys.wrap_on_all_nodes().await?;
     let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let runtime = Handle::current();
     longshore_spawn::spawn_blocking(move || {
-        let _permit = permit;
+        let _held = (permit, pin);
+        let mut load = |segment: &Segment| {
+            let file = history.files().load(segment);
+            if segment.is_intact(&file) || history.files().is_lost(segment) {
+                return Ok(Some(file));
+            }
+            runtime.block_on(history.mend(segment)).map_err(io::Error::other)?;
+            Ok(Some(history.files().load(segment)))
+        };
         let mut out =
             BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter { sender: sender.clone(), runtime: runtime.clone() });
-        if let Err(error) = saved_snapshot::write(&state, applied, &keys, &mut out).and_then(|()| out.flush()) {
+        if let Err(error) =
+            saved_snapshot::write(&state, applied, &keys, &mut out, &mut load).and_then(|()| out.flush())
+        {
             tracing::warn!(%error, "snapshot download failed");
             // Send the error, or the client would mistake the partial snapshot for a complete one.
             let _ = runtime.block_on(async { timeout(SEND_TIMEOUT, sender.send(Err(error))).await });

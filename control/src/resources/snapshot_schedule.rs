@@ -1,18 +1,19 @@
 //! Saves a snapshot and its archives to a directory at a fixed interval, and retains the newest ones.
 //!
 //! The last good snapshot is removed only after the new one is complete and synced. On the node's own disk, snapshots
-//! share their archives with its store, and leave the room that writes need. Each failure is logged as an error, and `/v1/cluster` shows it until the next success. Only files whose
+//! share their archives and the files of topics with its store, and leave the room that writes need. Each failure is logged as an error, and `/v1/cluster` shows it until the next success. Only files whose
 //! names match this schedule's pattern are removed.
 
 use super::blobs::Blobs;
+use super::history::History;
 use crate::clock::now_ms;
 use crate::consensus::Group;
 use crate::options::SnapshotOptions;
 use crate::secret_keys::SecretKeys;
 use longshore_api::snapshots::SnapshotSchedule;
 use longshore_archive::ArchiveDir;
-use longshore_state::State;
-use longshore_storage::saved_snapshot;
+use longshore_state::{SegmentFiles as _, State};
+use longshore_storage::{TopicFiles, durable, saved_snapshot};
 use std::collections::HashMap;
 use std::fs;
 use std::future::pending;
@@ -77,7 +78,7 @@ impl Schedule {
     }
 
     /// Saves snapshots forever. The first interval starts at the newest existing file.
-    pub(crate) async fn run(self, group: Group, blobs: Blobs, keys: SecretKeys) {
+    pub(crate) async fn run(self, group: Group, blobs: Blobs, history: History, keys: SecretKeys) {
         let Some(config) = self.0.config.clone() else { return pending().await };
         let newest = match self.newest_snapshot(&config.dir) {
             Ok(file) => Ok(Some(file)),
@@ -87,7 +88,7 @@ impl Schedule {
         self.record_result(newest);
         loop {
             sleep(self.time_until_due(&config)).await;
-            let result = self.save(&group, &config, blobs.clone(), &keys).await;
+            let result = self.save(&group, &config, blobs.clone(), &history, &keys).await;
             self.record_result(result.map(Some));
             if self.0.last_result.lock().unwrap_or_else(PoisonError::into_inner).incomplete.is_some() {
                 // The store replaces a corrupt archive once it has noticed it.
@@ -131,11 +132,19 @@ impl Schedule {
         group: &Group,
         config: &SnapshotOptions,
         blobs: Blobs,
+        history: &History,
         keys: &SecretKeys,
     ) -> io::Result<PathBuf> {
         group.read_index().await.map_err(|failure| io::Error::other(failure.to_string()))?;
         super::tickets::ensure_ticket_key(group).await;
+        let files = history.files().clone();
+        let _pin = files.pin();
         let (state, applied) = group.state_with_position();
+        let missing =
+            Vec::from_iter(state.topics().segments(0).map(|(_, it)| it).filter(|it| files.needs(it)).cloned());
+        for segment in missing {
+            history.mend(&segment).await.map_err(io::Error::other)?;
+        }
         let keys = keys.wrap_on_all_nodes().await.map_err(|failure| io::Error::other(failure.to_string()))?;
         // A version exists once a majority has its archive, so this node may still be fetching it.
         let (archives, mut arrivals) = (state.flows().apps().blobs(), blobs.subscribe_arrivals());
@@ -150,13 +159,18 @@ impl Schedule {
                 |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", config.dir.display()));
             fs::create_dir_all(&config.dir).map_err(with_dir_context)?;
             let file = config.dir.join(&name);
-            let previous = this.newest_snapshot(&config.dir).ok().map(|file| ArchiveDir::for_snapshot(&file));
+            let previous = this.newest_snapshot(&config.dir).ok();
             let shortfall = |bytes| blobs.disk().shortfall(&config.dir, bytes);
             let mut size = ByteCount(0);
-            saved_snapshot::write(&state, applied, &keys, &mut size)?;
+            saved_snapshot::write(&state, applied, &keys, &mut size, &mut |_| Ok(None))?;
             let displaced = this.make_room(&config, shortfall(size.0)).map_err(with_dir_context)?;
             // Write the state first: archives can be deployed again, and must not use up the space that it needs.
-            saved_snapshot::write_file(&state, applied, &keys, &config.dir, &name).map_err(with_dir_context)?;
+            let segments = TopicFiles::of_snapshot(&file);
+            save_segments(&state, &files, previous.as_deref().map(TopicFiles::of_snapshot), &segments, &shortfall)
+                .and_then(|()| saved_snapshot::write_file(&state, applied, &keys, &config.dir, &name))
+                .inspect_err(|_| drop(durable::remove_dir_all(segments.dir())))
+                .map_err(with_dir_context)?;
+            let previous = previous.as_deref().map(ArchiveDir::for_snapshot);
             let sources = Vec::from_iter([blobs.archive_dir()].into_iter().chain(previous));
             let incomplete =
                 save_archives(&state, &sources, &ArchiveDir::for_snapshot(&file), &shortfall).or(displaced);
@@ -182,8 +196,16 @@ impl Schedule {
         let (mut count, mut freed, mut links) = (0, 0, HashMap::<u64, u64>::new());
         while freed < bytes {
             let [oldest, _, ..] = &snapshots[count..] else { return Err(no_room()) };
-            let archives = fs::read_dir(ArchiveDir::for_snapshot(oldest).0).into_iter().flatten().flatten();
-            for file in archives.map(|entry| entry.metadata()).chain([oldest.metadata()]).flatten() {
+            let dirs = [ArchiveDir::for_snapshot(oldest).0, TopicFiles::of_snapshot(oldest).dir().to_owned()];
+            for file in dirs
+                .iter()
+                .flat_map(fs::read_dir)
+                .flatten()
+                .flatten()
+                .map(|entry| entry.metadata())
+                .chain([oldest.metadata()])
+                .flatten()
+            {
                 let removed_links = links.entry(file.ino()).or_default();
                 *removed_links += 1;
                 freed += if *removed_links == file.nlink() { file.len() } else { 0 };
@@ -227,7 +249,37 @@ impl Schedule {
 }
 
 fn remove_snapshot(file: &Path) -> io::Result<()> {
+    durable::remove_dir_all(TopicFiles::of_snapshot(file).dir())?;
     ArchiveDir::for_snapshot(file).retain(&[]).and_then(|()| fs::remove_file(file))
+}
+
+/// Saves the files of the topics: as hard links to the node's own or to those of the previous snapshot, or else as
+/// copies. Of a file that no node has whole, it saves what is left.
+fn save_segments(
+    state: &State,
+    own: &TopicFiles,
+    previous: Option<TopicFiles>,
+    target: &TopicFiles,
+    shortfall: &dyn Fn(u64) -> u64,
+) -> io::Result<()> {
+    for (_, segment) in state.topics().segments(0) {
+        // A file from before a crash may have the name of a segment that is not written yet.
+        let own_file = (segment.unwritten().is_none() && !own.is_lost(segment)).then_some(own);
+        if own_file.into_iter().chain(&previous).any(|source| target.link(source, segment.id).is_ok()) {
+            continue;
+        }
+        let file = own.load(segment);
+        if !segment.is_intact(&file) && !own.is_lost(segment) {
+            // The node fetches it again, in time for the next attempt.
+            own.check(segment);
+            return Err(io::Error::other(format!("{} is damaged", own.path(segment.id).display())));
+        }
+        if shortfall(file.len() as u64) > 0 {
+            return Err(no_room());
+        }
+        target.write([(segment.id, &*file)])?;
+    }
+    if target.dir().exists() { durable::sync(target.dir()) } else { Ok(()) }
 }
 
 fn no_room() -> io::Error {

@@ -2,11 +2,12 @@
 //!
 //! A follower of a topic is only a position and a long-polling read, so it has no queue.
 
+use super::history::History;
 use super::task_caller::{TaskCaller, WriteOrigin};
 use crate::consensus::Group;
 use axum::http::Extensions;
 use longshore_http::topics::Store;
-use longshore_state::{Command, Event, Reply, State, Topic, TopicCommand, check_checkpoint, check_commit};
+use longshore_state::{Command, Event, NoFiles, Reply, State, Topic, TopicCommand, check_checkpoint, check_commit};
 use longshore_transport::Peer;
 use longshore_wire::kv::{Consistency, WriteId};
 use longshore_wire::level::SAFE_DEFAULTS;
@@ -34,6 +35,7 @@ pub(crate) struct Unredacted;
 #[derive(Debug, Clone)]
 pub(crate) struct Topics {
     group: Group,
+    pub(crate) history: History,
     /// Limits the concurrent long-polling reads of operators.
     follower_permits: Arc<Semaphore>,
     /// Limits the concurrent long-polling reads of tasks.
@@ -62,10 +64,11 @@ impl Store for Topics {
 }
 
 impl Topics {
-    pub(crate) fn new(group: Group) -> Self {
+    pub(crate) fn new(group: Group, history: History) -> Self {
         let permits = |count| Arc::new(Semaphore::new(count));
         Self {
             group,
+            history,
             follower_permits: permits(MAX_FOLLOWERS),
             task_follower_permits: permits(MAX_TASK_FOLLOWERS),
             origin: WriteOrigin::default(),
@@ -169,11 +172,11 @@ impl Topics {
         let is_same_time = |page: &Page| read.advances.is_none_or(|advances| advances == page.advances);
         while page.items.is_empty() && page.seeks == seeks && is_same_time(&page) && Instant::now() < deadline {
             let Ok(state) = timeout_at(deadline, self.wait_for_change(&read.topic, &page)).await else { break };
-            page = state.read_topic(&read)?;
+            page = self.page_of(state, &read).await?;
         }
         if page.items.is_empty() && !self.group.is_fresh() {
             // A partitioned node must return an error, instead of appearing to have an idle topic.
-            return self.read_state(read.consistency).await?.read_topic(&read);
+            return self.page_of(self.read_state(read.consistency).await?, &read).await;
         }
         Ok(page)
     }
@@ -182,13 +185,23 @@ impl Topics {
     /// served the previous page.
     async fn read_page(&self, read: &Read) -> Result<Page, Failure> {
         if read.id.is_none() || (read.consistency == Consistency::Linearizable && !read.wait && read.until.is_none()) {
-            return self.read_state(read.consistency).await?.read_topic(read);
+            return self.page_of(self.read_state(read.consistency).await?, read).await;
         }
-        let local = self.group.state().read_topic(read);
+        let local = self.page_of(self.group.state(), read).await;
         match local {
             Ok(page) if Some(page.appended) >= read.until => Ok(page),
-            _ => self.read_state(Consistency::Linearizable).await?.read_topic(read),
+            _ => self.page_of(self.read_state(Consistency::Linearizable).await?, read).await,
         }
+    }
+
+    /// Reads a page from memory if it can, and otherwise from the files of this state or a later one.
+    async fn page_of(&self, state: Arc<State>, read: &Read) -> Result<Page, Failure> {
+        if let Ok(page) = state.read_topic(read, &NoFiles) {
+            return page;
+        }
+        drop(state);
+        let read = Arc::new(read.clone());
+        Box::pin(self.history.read(move |state, files| state.read_topic(&read, files))).await?
     }
 
     /// Waits until the topic has changed since `last_page`. Holds no state meanwhile, because that would pin trimmed

@@ -7,10 +7,12 @@ use super::{Acceptor, CredentialUsage};
 use crate::diagnostics::DiagnosticsCollector;
 use crate::resources::blobs::Replication;
 use crate::resources::files::Files;
+use crate::resources::history::History;
 use crate::resources::upgrade::ControlUpgrader;
 use crate::secret_keys::SecretKeys;
 use crate::workers::{Hop, WorkerRequests, WorkerRouter};
 use bytes::Bytes;
+use longshore_state::SegmentId;
 use longshore_transport::{Head, RejectAll, Request, Session, SessionHandler, Stream, splice};
 use longshore_wire::file::FileGet;
 use longshore_wire::peer::{CredentialUseRequest, Tunnel};
@@ -24,6 +26,7 @@ pub(crate) struct ControlHandler {
     pub(crate) router: WorkerRouter,
     pub(crate) requests: WorkerRequests,
     pub(crate) replication: Arc<Replication>,
+    pub(crate) history: History,
     pub(crate) files: Files,
     pub(crate) secret_keys: SecretKeys,
     pub(crate) upgrader: ControlUpgrader,
@@ -48,6 +51,8 @@ enum StreamRequest {
     KeepBlob(Digest),
     /// Downloads the archive with this digest from this node.
     GetBlob(Digest),
+    /// Downloads the file of a topic's segment from this node.
+    GetSegment(SegmentId),
     /// Downloads a cached file from this node.
     GetFile(FileGet),
 }
@@ -128,6 +133,7 @@ impl ControlHandler {
             StreamRequest::PutBlob(digest) => self.replication.serve_put(stream, digest).await,
             StreamRequest::KeepBlob(digest) => self.replication.serve_keep(stream, digest).await,
             StreamRequest::GetBlob(digest) => self.replication.serve_get(stream, digest).await,
+            StreamRequest::GetSegment(id) => self.history.serve(stream, id).await,
             StreamRequest::GetFile(request) => self.files.serve(request, stream).await,
         }
     }
@@ -145,6 +151,7 @@ fn parse_stream_request(head: Head<'_>, body: Bytes) -> Result<StreamRequest, Fa
         (class::BLOB_PUT, None) => StreamRequest::PutBlob(decode(&body).map_err(decode_failure)?),
         (class::BLOB_KEEP, None) => StreamRequest::KeepBlob(decode(&body).map_err(decode_failure)?),
         (class::BLOB_GET, None) => StreamRequest::GetBlob(decode(&body).map_err(decode_failure)?),
+        (class::SEGMENT_GET, None) => StreamRequest::GetSegment(decode(&body).map_err(decode_failure)?),
         (class::FILE_GET, None) => StreamRequest::GetFile(decode(&body).map_err(decode_failure)?),
         (other, _) => {
             let message = format!(

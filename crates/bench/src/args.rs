@@ -203,6 +203,12 @@ pub(crate) struct Topic {
     /// Compare speed and memory with this many records stored and with ten times as many
     #[arg(long, conflicts_with = "peer", value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
     pub(crate) stored: Option<u32>,
+    /// Instead, measure memory, disk, a restart, reads and a new replica with this many MiB stored
+    #[arg(long, value_name = "MIB", conflicts_with = "stored", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) history: Option<u64>,
+    /// The size of each record of --history
+    #[arg(long, default_value_t = 256, requires = "history", value_parser = clap::value_parser!(u32).range(1..=500_000))]
+    pub(crate) record_bytes: u32,
     /// Directory in which the nodes' data directories are created
     #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,

@@ -5,6 +5,7 @@
 
 mod client;
 mod growth;
+mod history;
 mod nats;
 
 use crate::args::{Build, Timing, Topic};
@@ -35,20 +36,23 @@ pub(crate) async fn topic(args: &Topic, timing: Timing, builds: &[Build]) -> any
     if let Some(records) = args.stored {
         return growth::growth(args, records, timing, &builds[0]).await;
     }
+    if let Some(mib) = args.history {
+        return history::history(args, mib, timing, builds).await;
+    }
     let count = args.clients.iter().copied().fold(args.followers, u32::max) as usize;
     let mut clusters = Vec::new();
     let mut peers = Vec::new();
     let mut sides = Vec::new();
     let mut names = Vec::new();
     for build in builds {
-        let cluster = start(args, build, RETAINED_RECORDS).await?;
+        let cluster = start(args, build, Some(RETAINED_RECORDS)).await?;
         sides.push(Client::connect_all(&cluster, count).await?);
         names.push(Comparison::Peer(build.name.clone()));
         clusters.push(cluster);
     }
     if args.peer.is_some() {
         for durability in [Durability::Always, Durability::Default] {
-            let nats = Nats::start(args.data.as_deref(), durability).await?;
+            let nats = Nats::start(args.data.as_deref(), durability, RETAINED_RECORDS).await?;
             sides.push(nats.clients(count).await?);
             names.push(Comparison::Peer(durability.name().to_owned()));
             peers.push(nats);
@@ -79,11 +83,11 @@ pub(crate) async fn topic(args: &Topic, timing: Timing, builds: &[Build]) -> any
 }
 
 /// Starts a cluster, and creates the benchmark topic with a retention of `retained` records.
-async fn start(args: &Topic, build: &Build, retained: i64) -> anyhow::Result<Cluster> {
+async fn start(args: &Topic, build: &Build, retained: Option<i64>) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start(build, args.data.as_deref(), NODES, &[Transport::Tcp]).await?;
     // The built-in topic exists once the feature level has risen.
     cluster.wait(longshore_api::topics::LIST, |all| all.iter().any(|topic| topic.name == "events")).await?;
-    let settings = NewTopic { partitions: None, keep: Some(retained.to_string()) };
+    let settings = NewTopic { partitions: None, keep: retained.map(|records| records.to_string()) };
     client::api(&cluster, 0)?.call(topics::CREATE, [TOPIC]).body(&settings).await?;
     Ok(cluster)
 }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// The number of events per round. They fit within the default topic quota even if none is consumed.
@@ -38,6 +39,7 @@ const FLOWS: [(&str, &[&str]); 6] = [
 /// A cluster with one worker, and the app with all flows.
 struct Bench {
     cluster: Cluster,
+    _line: JoinSet<()>,
     stopwatch: TcpListener,
     dir: TempDir,
     events: u32,
@@ -106,15 +108,16 @@ impl Bench {
 
         let mut cluster =
             Cluster::start(build, None, if round_trip.is_some() { 1 } else { 3 }, &[Transport::Tls]).await?;
+        let mut line = JoinSet::new();
         match round_trip {
             Some(round_trip) => {
-                let relay = line::start(cluster.address(0, Transport::Tls)?, round_trip).await?;
+                let relay = line::start(cluster.address(0, Transport::Tls)?, round_trip, &mut line).await?;
                 cluster.add_worker_behind("worker", Transport::Tls, relay).await?
             }
             None => cluster.add_worker("worker", Transport::Tls, None).await?,
         };
         cluster.run(&["app", "deploy", &app.to_string_lossy()]).await?;
-        Ok(Self { cluster, stopwatch, dir, events, runs: 0 })
+        Ok(Self { cluster, _line: line, stopwatch, dir, events, runs: 0 })
     }
 
     async fn put_keys(&self, keys: u32) -> anyhow::Result<()> {

@@ -122,6 +122,11 @@ fn topics_are_measured_with_followers_and_at_two_sizes() {
 }
 
 #[test]
+fn a_history_is_measured_in_files() {
+    assert_eq!(cases(&["topic", "--history", "24", "--record-bytes", "65536"]).len(), 8);
+}
+
+#[test]
 fn files_is_compared_with_tar() {
     assert_eq!(cases(&["files"])[0]["floor"]["name"], "tar -c");
 }

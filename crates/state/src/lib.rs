@@ -109,6 +109,7 @@ pub use secrets::reseal::{KeyRotationCommand, SealedItem};
 pub use secrets::{Sealed, SecretCommand, SecretName, SecretVersion, Secrets};
 pub use services::{MAX_SITE_WORKERS, NotReady, Outlook, ServiceIndex, ServiceProvider, ServiceRequest, ServiceUser};
 pub use topics::{
-    DEFAULT_TOPIC_QUOTA_BYTES, RecordRef, Topic, TopicCommand, Topics, check_checkpoint, check_commit, partition_of,
+    DEFAULT_TOPIC_QUOTA_BYTES, NoFiles, RecordRef, Segment, SegmentFiles, SegmentId, Topic, TopicCommand, Topics, Trim,
+    Unreadable, check_checkpoint, check_commit, partition_of,
 };
 pub use webhooks::{HEARTBEAT_KIND, StoredTarget, Webhook, WebhookCommand, WebhookProgress, WebhookTarget, Webhooks};

@@ -127,6 +127,9 @@ impl State {
             reply_budget = reply_budget.saturating_sub(outcome.as_ref().map_or(0, Reply::range_count) * RANGE_BYTES);
             outcomes.push(outcome);
         }
+        if self.level() >= longshore_wire::level::SAFE_DEFAULTS {
+            self.topics.seal();
+        }
         outcomes
     }
 

@@ -16,13 +16,17 @@ pub(crate) const fn reduced_quota(quota: u64) -> u64 {
     quota / 2
 }
 
-/// The bytes that each site or worker holds. Derived from the data, so snapshots do not store it.
+/// The bytes that each site or worker holds.
 #[derive(Clone, Default)]
 pub(crate) struct Usage(OrdMap<Arc<str>, u64>);
 
 impl Usage {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.0.iter().map(|(owner, bytes)| (&**owner, *bytes))
     }
 
     pub(crate) fn of(&self, owner: &str) -> u64 {

@@ -9,7 +9,8 @@
 //! block    length (u32), CRC-32 over format version, block number, length and payload (u32), payload
 //! ```
 //!
-//! Numbers are big-endian. The same state always produces the same bytes. Reading returns a complete state or an error,
+//! Numbers are big-endian. The same state always produces the same bytes, except that a snapshot may have the file of
+//! a segment, or only name it. Reading returns a complete state or an error,
 //! never a partial state, and never allocates more than it has read plus one block.
 
 mod block;
@@ -21,6 +22,7 @@ pub use edit::{Edit, pack_edits};
 
 use crate::machine::State;
 use crate::nodes::level::BinaryTooOldError;
+use crate::topics::{Segment, TopicRecord};
 use block::{BlockReader, BlockWriter};
 use longshore_wire::level::CURRENT;
 use record::Record;
@@ -37,6 +39,9 @@ pub enum SnapshotError {
     /// An IO error.
     #[error("the snapshot cannot be read: {0}")]
     Read(io::Error),
+    /// The file of a segment cannot be stored.
+    #[error("the records of its topics cannot be stored: {0}")]
+    Store(io::Error),
     /// The stream ends before the trailer. `block` is the number of the block that was being read.
     #[error("the snapshot is truncated in block {block}; use another copy")]
     Truncated { block: u64 },
@@ -75,17 +80,34 @@ pub enum SnapshotError {
     },
 }
 
-/// Writes a snapshot. `meta` is opaque, and is returned by [`read`].
+/// Writes a snapshot. `meta` is opaque, and is returned by [`read`]. It has the files of those segments that this node
+/// has yet to write.
 ///
 /// # Errors
 /// If writing to `out` fails.
 pub fn write(state: &State, meta: &[u8], out: &mut impl Write) -> io::Result<()> {
+    write_with(state, meta, out, &mut |segment| Ok(segment.unwritten().map(|file| file.to_vec())))
+}
+
+/// Returns the file of a segment, if a snapshot is to have it.
+pub type LoadSegment<'a> = dyn FnMut(&Segment) -> io::Result<Option<Vec<u8>>> + 'a;
+/// Gets the file of each segment that a snapshot has, and may take it, so that the state does not hold it.
+pub type TakeSegment<'a> = dyn FnMut(&Segment, &mut Option<Vec<u8>>) -> io::Result<()> + 'a;
+
+/// Like [`write()`], with the files that `load` returns.
+///
+/// # Errors
+/// If `load` or writing to `out` fails.
+pub fn write_with(state: &State, meta: &[u8], out: &mut impl Write, load: &mut LoadSegment<'_>) -> io::Result<()> {
     out.write_all(&MAGIC)?;
     out.write_all(&FORMAT.to_be_bytes())?;
     let mut blocks = BlockWriter::new(out);
     blocks.write_block(meta)?;
     let mut records = 0;
-    record::for_each(state, |record| {
+    record::for_each(state, |mut record| {
+        if let Record::Topics(TopicRecord::Segment { segment, file, .. }) = &mut record {
+            *file = load(segment)?;
+        }
         records += 1;
         blocks.push(&longshore_wire::encode(&record))
     })?;
@@ -99,6 +121,14 @@ pub fn write(state: &State, meta: &[u8], out: &mut impl Write) -> io::Result<()>
 /// # Errors
 /// If the stream is not a complete, intact snapshot in a supported format.
 pub fn read(input: &mut impl Read) -> Result<(State, Vec<u8>), SnapshotError> {
+    read_with(input, &mut |_, _| Ok(()))
+}
+
+/// Like [`read`], and calls `take` for each segment.
+///
+/// # Errors
+/// Also if `take` fails.
+pub fn read_with(input: &mut impl Read, take: &mut TakeSegment<'_>) -> Result<(State, Vec<u8>), SnapshotError> {
     read_header(input)?;
     let mut blocks = BlockReader::new(input);
     let meta = blocks.next_block()?;
@@ -108,7 +138,10 @@ pub fn read(input: &mut impl Read) -> Result<(State, Vec<u8>), SnapshotError> {
         let payload = blocks.next_block()?;
         for bytes in block::records(&payload) {
             let bytes = bytes.map_err(|()| blocks.corrupt_error())?;
-            let record = longshore_wire::decode(bytes).map_err(|error| blocks.record_error(&error))?;
+            let mut record = longshore_wire::decode(bytes).map_err(|error| blocks.record_error(&error))?;
+            if let Record::Topics(TopicRecord::Segment { segment, file, .. }) = &mut record {
+                take(segment, file).map_err(SnapshotError::Store)?;
+            }
             match record {
                 Record::End { records: expected } if expected == found => {
                     record::finish(&mut state);

@@ -4,24 +4,30 @@
 //! stored       topics as snapshot records
 //! streams      batches of workers' outboxes, without repeats
 //! read         pages of records, merged across partitions
+//! history      moves old records into segments, and applies retention to them
 //! quota        which appends fit, and who holds the space
 //! events       removal of selected records from the built-in topic
 //! checkpoints  commits that also append results, and store a consumer's state
 //! creators     who has created each group, and the share of a site
 //! groups       committed offsets and lag
 //! topic        one topic: chooses partitions, applies retention
-//! partition    chunks by offset, and the gaps that restores have left
+//! cursor       reads one partition, from its segments and from memory
+//! partition    segments and chunks by offset, and the gaps that restores have left
+//! segment      consecutive records in a file
 //! chunk        consecutive records in one allocation
 //! ```
 
 mod checkpoints;
 mod chunk;
 mod creators;
+mod cursor;
 mod events;
 mod groups;
+mod history;
 mod partition;
 mod quota;
 mod read;
+mod segment;
 mod stored;
 mod streams;
 mod topic;
@@ -30,8 +36,11 @@ pub use checkpoints::check_checkpoint;
 pub use chunk::RecordRef;
 pub(crate) use chunk::Stamp;
 pub(crate) use creators::Creator;
+pub use cursor::Unreadable;
 pub use groups::check_commit;
+pub use history::Trim;
 pub(crate) use quota::QuotaRule;
+pub use segment::{NoFiles, Segment, SegmentFiles, SegmentId};
 pub(crate) use stored::TopicRecord;
 pub use topic::Topic;
 
@@ -47,7 +56,7 @@ use longshore_wire::{Code, Failure};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The default limit on the total size of all topics, if the control nodes have the memory for it.
+/// The default limit on the total size of all topics, until the leader has fitted it to the disks.
 pub const DEFAULT_TOPIC_QUOTA_BYTES: u64 = 1024 * 1024 * 1024;
 /// Maximum number of topics. Even an empty topic uses memory that the quota does not count.
 const MAX_TOPICS: usize = 1024;
@@ -81,6 +90,10 @@ pub enum TopicCommand {
     DeleteGroup { topic: String, group: String },
     /// Deletes the records that have exceeded the retention age, by the proposer's clock.
     Expire { topic: String },
+    /// Deletes records in segments that have exceeded the retention.
+    Trim(Trim),
+    /// Does only what every log entry does: moves records from memory into segments.
+    Seal,
     /// Sets the limit on the total size of all topics.
     SetQuota {
         /// `None` for the default.
@@ -99,6 +112,10 @@ pub struct Topics {
     by_name: OrdMap<Arc<str>, Arc<Topic>>,
     /// The total size of all topics except [`EVENTS`].
     bytes: u64,
+    /// The part of `bytes` that is in segments.
+    sealed_bytes: u64,
+    /// The total size of all segments that were ever built.
+    next_segment: u64,
     /// The limit on `bytes`; `None` for the default.
     quota: Option<u64>,
     /// From the cluster record; `None` for [`DEFAULT_TOPIC_QUOTA_BYTES`].
@@ -181,7 +198,9 @@ impl Topics {
         check_not_builtin(name)?;
         check_name(name).map_err(invalid)?;
         let unknown = || Failure::new(Code::NotFound, format!("there is no topic '{name}'"));
-        self.bytes -= self.by_name.remove(name).ok_or_else(unknown)?.bytes();
+        let topic = self.by_name.remove(name).ok_or_else(unknown)?;
+        self.bytes -= topic.bytes();
+        self.sealed_bytes -= topic.sealed_bytes;
         Ok(())
     }
 
@@ -283,10 +302,11 @@ impl Topics {
     /// Modifies a topic, and updates the total size.
     fn modify<T>(&mut self, name: &str, change: impl FnOnce(&mut Topic) -> T) -> Result<T, Failure> {
         let topic = Arc::make_mut(self.by_name.get_mut(name).ok_or_else(|| topic_not_found(name))?);
-        let before = topic.bytes();
+        let (before, sealed_before) = (topic.bytes(), topic.sealed_bytes);
         let result = change(topic);
         if name != EVENTS {
             self.bytes = self.bytes - before + topic.bytes();
+            self.sealed_bytes = self.sealed_bytes - sealed_before + topic.sealed_bytes;
         }
         Ok(result)
     }

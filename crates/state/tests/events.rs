@@ -304,7 +304,10 @@ fn typed_events_store_no_text_and_read_like_those_of_the_floor() {
     };
     assert_eq!([stores_text(&old), stores_text(&new)], [true, false]);
     let read = |state: &State| {
-        let page = state.read_topic(&Read { topic: "events".into(), limit: 100, ..Read::default() }).unwrap();
+        let page = state
+            .read_topic(&Read { topic: "events".into(), limit: 100, ..Read::default() }, &longshore_state::NoFiles)
+            .unwrap()
+            .unwrap();
         let values = page.items.into_iter().filter_map(|item| match item {
             Item::Record(record) => String::from_utf8(record.value).ok(),
             Item::Gap(_) => None,

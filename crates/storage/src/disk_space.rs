@@ -25,6 +25,8 @@ use tokio_util::sync::CancellationToken;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many bytes of in-flight entries from the leader are still accepted after the level drops to `Full`.
 const GRACE_BYTES: u64 = 4 * 1024 * 1024;
+/// Records leave a twentieth of the disk to other data, but no more than this.
+const MAX_RECORD_RESERVE_BYTES: u64 = 1 << 30;
 /// Delay between retries while the disk is full.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -108,6 +110,12 @@ impl DiskSpace {
     /// Whether `bytes` can be written without dropping below the threshold. True if the free space is unknown.
     pub fn fits(&self, bytes: u64) -> bool {
         self.free_and_total_bytes().is_none_or(|(free, _)| free >= bytes.saturating_add(self.0.threshold_bytes))
+    }
+
+    /// Whether the disk has room for more records. They must leave some to keys, rollouts and the log.
+    pub fn has_room_for_records(&self) -> bool {
+        let reserve = self.free_and_total_bytes().map_or(0, |(_, total)| MAX_RECORD_RESERVE_BYTES.min(total / 20));
+        self.0.threshold_bytes == 0 || self.fits(self.0.threshold_bytes.saturating_add(reserve))
     }
 
     /// The size of the largest new upload, which must leave as much free above the threshold as it takes.

@@ -14,3 +14,5 @@ pub const RETIRED_FILE: &str = "retired";
 pub const LOG_DIR: &str = "log";
 /// Directory of the snapshots.
 pub const SNAPSHOT_DIR: &str = "snapshots";
+/// Directory of the topics' older records.
+pub const TOPIC_DIR: &str = "topics";

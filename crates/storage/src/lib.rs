@@ -5,6 +5,7 @@
 //!         /progress, retired           progress, retired
 //!         /log/*.seg                   log
 //!         /snapshots/*.snap            snapshots
+//!         /topics/*.records            topic_files
 //!         /secret.key, wrapped-keys    secret_keys
 //! ```
 //!
@@ -30,12 +31,13 @@ mod retired;
 pub mod saved_snapshot;
 mod secret_keys;
 mod snapshots;
+mod topic_files;
 
 pub use data_dir::{DataDir, DataDirError};
 pub use disk_space::{DiskSpace, SpaceLevel};
 pub use entry::{Entry, Members, Payload, Position, Vote};
 pub use file_lock::FileLock;
-pub use layout::{LOG_DIR, RETIRED_FILE, SNAPSHOT_DIR};
+pub use layout::{LOG_DIR, RETIRED_FILE, SNAPSHOT_DIR, TOPIC_DIR};
 pub use log::{Log, LogError};
 pub use longshore_state::Counts;
 pub use new_group::{NewGroup, NewGroupError};
@@ -46,3 +48,4 @@ pub use restored::{RestoreReview, ValidCredential, ValidToken, finish_restore, i
 pub use retired::{retire, retirement_reason};
 pub use secret_keys::{SecretKey, WrappedKeys};
 pub use snapshots::{PartialSnapshot, PartialSnapshotId, SnapshotFile, SnapshotFileError, SnapshotMetadata, Snapshots};
+pub use topic_files::{Shortfall, TopicFiles};

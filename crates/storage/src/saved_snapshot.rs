@@ -2,16 +2,18 @@
 //!
 //! The format is that of the snapshots in a data directory, plus the time at which the snapshot was taken and the
 //! wrapped secret keys. The file contains the verifiers of all credentials and every value in the key-value store, but
-//! no app archives. A file is reported as intact only after it has been read completely.
+//! no app archives. It either has the files of the topics' segments, or they are in a directory beside it. A file is reported as intact only after it has been read completely.
 
 use crate::data_dir::{self, DataDirError};
 use crate::durable;
 use crate::entry::{Members, Position};
+use crate::layout::TOPIC_DIR;
 use crate::new_group::{self, NewGroup, NewGroupError};
 use crate::secret_keys::WrappedKeys;
 use crate::snapshots::SnapshotMetadata;
-use longshore_state::snapshot::{self, SnapshotError};
-use longshore_state::{Counts, State, StoredTarget};
+use crate::topic_files::TopicFiles;
+use longshore_state::snapshot::{self, LoadSegment, SnapshotError};
+use longshore_state::{Counts, Segment, State, StoredTarget};
 use longshore_wire::{ClusterId, Digest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -112,6 +114,7 @@ impl Contents {
             needed_keys,
             wrapped_keys: metadata.wrapped_keys.clone(),
             size,
+            damaged_segments: 0,
         }
     }
 }
@@ -140,6 +143,8 @@ pub struct Summary {
     pub wrapped_keys: Option<Vec<WrappedKeys>>,
     /// The file size in bytes.
     pub size: u64,
+    /// The number of files of records that are missing or damaged.
+    pub damaged_segments: usize,
 }
 
 impl Summary {
@@ -155,11 +160,17 @@ fn now_ms() -> u64 {
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Writes the state as a saved snapshot.
+/// Writes the state as a saved snapshot, with the files of segments that `load` returns.
 ///
 /// # Errors
 /// If writing to `out` fails.
-pub fn write(state: &State, applied: Option<Position>, keys: &[WrappedKeys], out: &mut impl Write) -> io::Result<()> {
+pub fn write(
+    state: &State,
+    applied: Option<Position>,
+    keys: &[WrappedKeys],
+    out: &mut impl Write,
+    load: &mut LoadSegment<'_>,
+) -> io::Result<()> {
     let members = Members::default();
     let metadata = SavedMetadata {
         applied,
@@ -169,10 +180,10 @@ pub fn write(state: &State, applied: Option<Position>, keys: &[WrappedKeys], out
         contents: Contents::from_state(state),
         wrapped_keys: Some(keys.to_vec()),
     };
-    snapshot::write(state, &longshore_wire::encode(&metadata), out)
+    snapshot::write_with(state, &longshore_wire::encode(&metadata), out, load)
 }
 
-/// Atomically writes the state as a saved snapshot to a file with mode 0600.
+/// Atomically writes the state as a saved snapshot to a file with mode 0600. It only names the segments.
 ///
 /// # Errors
 /// On an I/O error.
@@ -183,7 +194,7 @@ pub fn write_file(
     dir: &Path,
     name: &str,
 ) -> io::Result<()> {
-    durable::replace_file(dir, name, |out| write(state, applied, keys, out))
+    durable::replace_file(dir, name, |out| write(state, applied, keys, out, &mut |_| Ok(None)))
 }
 
 /// Reads and verifies a saved snapshot. If it has a newer feature level, only the checksums are verified.
@@ -191,7 +202,7 @@ pub fn write_file(
 /// # Errors
 /// If the file is unreadable or corrupt. The error says where.
 pub fn verify(path: &Path) -> Result<Summary, SavedSnapshotError> {
-    match load(path) {
+    match load(path, None) {
         Err(error @ SavedSnapshotError::Snapshot { cause: SnapshotError::TooNew(_), .. }) => {
             let ((), mut metadata, size) = read(path, |input| Ok(((), snapshot::check(input)?)))?;
             Ok(metadata.contents.take().ok_or(error)?.into_summary(&metadata, size))
@@ -203,9 +214,9 @@ pub fn verify(path: &Path) -> Result<Summary, SavedSnapshotError> {
 /// Creates a single-node group from a saved snapshot. The data directory must be empty or missing.
 ///
 /// # Errors
-/// See [`SavedSnapshotError`]. A non-empty directory is left untouched.
+/// See [`SavedSnapshotError`]. A non-empty directory is left untouched. Call [`verify`] first, to leave a missing one
+/// untouched too.
 pub async fn restore(path: &Path, data_dir: &Path) -> Result<(Summary, NewGroup), SavedSnapshotError> {
-    let (state, meta, summary) = load(path)?;
     // A new file system has this entry, and its mount point cannot be moved aside.
     let is_used = |entry: io::Result<fs::DirEntry>| !entry.is_ok_and(|entry| entry.file_name() == "lost+found");
     match fs::read_dir(data_dir).map(|mut entries| entries.any(is_used)) {
@@ -216,17 +227,29 @@ pub async fn restore(path: &Path, data_dir: &Path) -> Result<(Summary, NewGroup)
         _ => (),
     }
     let _lock = data_dir::lock(data_dir)?;
+    let topics = TopicFiles::at(data_dir.join(TOPIC_DIR));
+    let (state, meta, summary) =
+        load(path, Some(&topics)).inspect_err(|_| drop(durable::remove_dir_all(topics.dir())))?;
     let keys = summary.wrapped_keys.as_deref().unwrap_or_default();
     WrappedKeys::stage(data_dir, keys).map_err(|cause| SavedSnapshotError::Io { path: data_dir.to_owned(), cause })?;
     let group = new_group::create(data_dir, state, meta, None).await?;
     Ok((summary, group))
 }
 
-fn load(path: &Path) -> Result<(State, SnapshotMetadata, Summary), SavedSnapshotError> {
-    let (state, metadata, size) = read(path, snapshot::read)?;
+/// Reads a saved snapshot and checks the files of its segments, which it stores in `target`.
+fn load(path: &Path, target: Option<&TopicFiles>) -> Result<(State, SnapshotMetadata, Summary), SavedSnapshotError> {
+    let beside = TopicFiles::of_snapshot(path.canonicalize().as_deref().unwrap_or(path));
+    let mut damaged_segments = 0;
+    let mut take = |segment: &Segment, file: &mut Option<Vec<u8>>| {
+        let file = file.take().unwrap_or_else(|| beside.load(segment));
+        let is_intact = segment.is_intact(&file);
+        damaged_segments += usize::from(!is_intact);
+        target.filter(|_| !file.is_empty()).map_or(Ok(()), |target| target.write([(segment.id, &*file)]))
+    };
+    let (state, metadata, size) = read(path, |input| snapshot::read_with(input, &mut take))?;
     let contents =
         Contents::from_state(&state).ok_or_else(|| SavedSnapshotError::NoCluster { path: path.to_owned() })?;
-    let summary = contents.into_summary(&metadata, size);
+    let summary = Summary { damaged_segments, ..contents.into_summary(&metadata, size) };
     let SavedMetadata { applied, members, members_at, .. } = metadata;
     Ok((state, SnapshotMetadata { applied, members, members_at }, summary))
 }

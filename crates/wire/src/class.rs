@@ -217,6 +217,8 @@ pub const BLOB_PUT: &str = "blob.put";
 pub const BLOB_KEEP: &str = "blob.keep";
 /// Fetches an archive by its [`Digest`](crate::Digest).
 pub const BLOB_GET: &str = "blob.get";
+/// Fetches the file of a topic's segment by its id.
+pub const SEGMENT_GET: &str = "segment.get";
 
 /// The prefix of the classes that the Raft group handles.
 pub const RAFT_PREFIX: &str = "raft.";

@@ -61,9 +61,15 @@ pub struct NodeHealth {
     pub clock_ms: Option<u64>,
     /// The cluster's time, once the node has learned it.
     pub cluster_time_ms: Option<u64>,
+    /// The number of files of records that the node has yet to fetch.
+    pub missing_segments: u64,
+    /// The topics with records of which no node has an intact copy.
+    pub damaged_topics: BTreeSet<String>,
+    /// Whether the node's disk has no room for more records, although it may have for other writes.
+    pub refuses_records: bool,
 }
 
-/// Keys and records need this multiple of their size in memory: a snapshot in progress pins what retention has dropped.
+/// Keys need this multiple of their size in memory: a snapshot in progress pins what was replaced.
 pub const MEMORY_FACTOR: u64 = 2;
 /// The memory that a control node needs without any data.
 const BASE_MEMORY_BYTES: u64 = 128 << 20;
@@ -74,7 +80,7 @@ impl NodeHealth {
         !self.is_behind && !self.disk_short
     }
 
-    /// The bytes of keys and records that fit into the node's memory.
+    /// The bytes of keys that fit into the node's memory.
     pub fn memory_capacity(&self) -> Option<u64> {
         self.memory_total.map(|total| total.saturating_sub(BASE_MEMORY_BYTES) / MEMORY_FACTOR)
     }

@@ -252,8 +252,11 @@ pub struct Gap {
     pub from: u64,
     /// The offset at which reading continues.
     pub to: u64,
-    /// Whether a restore skipped these offsets. If not, retention dropped the records.
+    /// Whether a restore skipped these offsets.
     pub restored: bool,
+    /// Whether no control node has an intact copy of the records. If neither is set, retention dropped them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub damaged: bool,
 }
 
 /// A topic with its offsets and groups.

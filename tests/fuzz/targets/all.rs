@@ -18,6 +18,7 @@ pub(crate) mod msgpack;
 pub(crate) mod pair;
 pub(crate) mod procfs;
 pub(crate) mod proxy;
+pub(crate) mod segment;
 pub(crate) mod selector;
 pub(crate) mod server;
 pub(crate) mod session;
@@ -47,6 +48,7 @@ pub(crate) const ALL: &[Target] = &[
     ("pair", pair::run),
     ("procfs", procfs::run),
     ("proxy", proxy::run),
+    ("segment", segment::run),
     ("selector", selector::run),
     ("site_dir", site_dir::run),
     ("server", server::run),

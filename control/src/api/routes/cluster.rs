@@ -112,7 +112,7 @@ async fn set_limits(api: Api, input: Input<0, (), SetLimits>) -> Result<ClusterL
     let mut limits = describe_limits(&*api.read_after_write().await);
     if quota.is_some() {
         let (topic_bytes, _) = api.group.state().topics().usage();
-        limits.warning = capacity::check_quota(&api, limits.quota, topic_bytes).await;
+        limits.warning = capacity::check_quotas(&api, limits.quota, topic_bytes).await;
     }
     Ok(limits)
 }

@@ -24,7 +24,7 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Streams a snapshot of the replicated state.
 async fn save(api: Api, input: Input<0>) -> Result<Reply<Raw>, Problem> {
-    let body = Body::from_stream(download(&api.group, &api.secret_keys).await?);
+    let body = Body::from_stream(download(&api.group, api.topics.history.clone(), &api.secret_keys).await?);
     let CallerName(caller) = input.extension();
     api.group.record(&caller, NewEvent::action("snapshot.download", "started to download a snapshot".to_owned()));
     Ok(Reply::stream(([(header::CONTENT_TYPE, "application/octet-stream")], body)))

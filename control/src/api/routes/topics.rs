@@ -101,7 +101,7 @@ async fn set_quota(api: Api, Input { body, .. }: Input<0, (), TopicQuota>) -> Re
 async fn describe_usage(api: &Api, quota: u64) -> TopicUsage {
     let (bytes, _) = api.group.state().topics().usage();
     let (key_bytes, _) = api.group.state().kv_usage();
-    TopicUsage { bytes, quota, warning: capacity::check_quota(api, quota, key_bytes).await }
+    TopicUsage { bytes, quota, warning: capacity::check_quotas(api, key_bytes, quota).await }
 }
 
 /// Commits a topic command through Raft.

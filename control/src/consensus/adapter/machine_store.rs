@@ -3,6 +3,7 @@
 use super::convert;
 use super::types::{LogId, Outcomes, SnapshotMeta, StoredMembership, Types};
 use crate::consensus::machine::{StateImage, StateMachine};
+use crate::consensus::segment_writer::SegmentWriter;
 use crate::consensus::snapshot_transfer::RetainedSnapshot;
 use futures_util::stream::{Stream, StreamExt as _};
 use longshore_storage::{DiskSpace, SnapshotFile, SnapshotFileError};
@@ -26,6 +27,7 @@ pub(crate) struct MachineStore {
     pub(in crate::consensus) retained_snapshot: RetainedSnapshot,
     /// Monitors the free space on the disk that holds the snapshots.
     pub(in crate::consensus) disk: DiskSpace,
+    pub(in crate::consensus) segments: SegmentWriter,
 }
 
 /// Writes one snapshot.
@@ -110,6 +112,7 @@ impl RaftStateMachine<Types> for MachineStore {
             for (responder, outcomes) in responses {
                 responder.send(outcomes);
             }
+            self.segments.write_new(self.machine.topics()).await;
         }
         Ok(())
     }

@@ -15,8 +15,10 @@ const MIN_INTERVAL: Duration = Duration::from_secs(30);
 /// The measurements of one compaction check.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Usage {
-    /// The size of the keys and records in the applied state, which is a lower bound for a snapshot.
+    /// The size of the keys and records in the applied state.
     pub(super) data_bytes: u64,
+    /// The part of those that is not in segments, which is a lower bound for a snapshot.
+    pub(super) snapshot_bytes: u64,
     /// The size of the log after the newest snapshot.
     pub(super) new_log_bytes: u64,
     /// The free space if the disk is nearly full, otherwise `None`.
@@ -43,8 +45,8 @@ impl Reclaimer {
         let is_due = match usage.low_disk_free {
             Some(free) => {
                 // A follower can stay nearly full for months, and must not rewrite all its data for each MiB of log.
-                let has_long_log = usage.new_log_bytes >= LOW_DISK_STEP_BYTES.max(usage.data_bytes / 4);
-                usage.data_bytes < free && (freed >= LOW_DISK_STEP_BYTES || has_long_log)
+                let has_long_log = usage.new_log_bytes >= LOW_DISK_STEP_BYTES.max(usage.snapshot_bytes / 4);
+                usage.snapshot_bytes < free && (freed >= LOW_DISK_STEP_BYTES || has_long_log)
             }
             None => {
                 freed >= MIN_SHRINK_BYTES.max(self.peak_bytes / 4)
@@ -80,8 +82,12 @@ mod tests {
         for (data_mib, new_log_mib, is_due) in
             [(200_u64, 90_u64, false), (70, 90, false), (9, 90, true), (9, 0, false), (40, 9, false), (40, 10, true)]
         {
-            let usage =
-                Usage { data_bytes: data_mib << 20, new_log_bytes: new_log_mib << 20, low_disk_free: Some(60 << 20) };
+            let usage = Usage {
+                data_bytes: data_mib << 20,
+                snapshot_bytes: data_mib << 20,
+                new_log_bytes: new_log_mib << 20,
+                low_disk_free: Some(60 << 20),
+            };
             assert_eq!(reclaimer.is_due(usage, Instant::now()), is_due, "with {data_mib} MiB");
         }
     }

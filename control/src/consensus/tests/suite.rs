@@ -4,7 +4,9 @@ use crate::consensus::adapter::log_store::LogStore;
 use crate::consensus::adapter::machine_store::MachineStore;
 use crate::consensus::adapter::types::Types;
 use crate::consensus::machine::StateMachine;
+use crate::consensus::segment_writer::SegmentWriter;
 use crate::consensus::snapshot_transfer::RetainedSnapshot;
+use longshore_storage::TopicFiles;
 use longshore_storage::{DiskSpace, Log};
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -20,7 +22,12 @@ impl StoreBuilder<Types, LogStore, MachineStore, TempDir> for TestStoreBuilder {
         let machine = StateMachine::restore(&dir.path().join("snapshots")).unwrap();
         let log = Log::open(&dir.path().join("log")).unwrap();
         let disk = DiskSpace::new(dir.path(), 0, CancellationToken::new());
-        Ok((dir, LogStore(log), MachineStore { machine, retained_snapshot: RetainedSnapshot::default(), disk }))
+        let segments = SegmentWriter::new(TopicFiles::at(dir.path().join("topics")));
+        Ok((
+            dir,
+            LogStore(log),
+            MachineStore { machine, retained_snapshot: RetainedSnapshot::default(), disk, segments },
+        ))
     }
 }
 

@@ -16,7 +16,7 @@ pub(super) async fn growth(args: &Topic, records: u32, timing: Timing, build: &B
     let mut clusters = Vec::new();
     let mut sides = Vec::new();
     for stored in [records * 10, records] {
-        let cluster = start(args, build, stored.into()).await?;
+        let cluster = start(args, build, Some(stored.into())).await?;
         let api = client::api(&cluster, cluster.leader().await?)?;
         cluster.api(0)?.call(topics::SET_QUOTA, []).body(&TopicQuota { bytes: 4 << 30 }).await?;
         let clients = Client::connect_all(&cluster, CLIENTS).await?;

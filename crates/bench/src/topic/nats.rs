@@ -1,6 +1,6 @@
 //! Three `nats-server` processes on loopback, with one replicated stream in file storage.
 
-use super::{Client, NODES, RETAINED_RECORDS, TOPIC, VALUE};
+use super::{Client, NODES, TOPIC, VALUE};
 use crate::cluster::temporary_dir;
 use crate::node::{Node, free_address};
 use anyhow::Context as _;
@@ -45,16 +45,16 @@ pub(super) struct Nats {
     /// The servers, with the stream's leader first. Declared before the directory, so that they are killed before it is
     /// removed.
     nodes: Vec<Node>,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 impl Nats {
-    /// Starts the servers and creates the stream. Servers that do not form a cluster are replaced by new ones.
-    pub(super) async fn start(data: Option<&Path>, sync: Durability) -> anyhow::Result<Self> {
+    /// Starts the servers and creates the stream, which retains this many records, or all for -1. Servers that do not form a cluster are replaced by new ones.
+    pub(super) async fn start(data: Option<&Path>, sync: Durability, retained: i64) -> anyhow::Result<Self> {
         let mut attempt = 1;
         loop {
             let mut nats = Self::spawn(data, sync)?;
-            match nats.wait_for_stream().await {
+            match nats.wait_for_stream(retained).await {
                 Ok(()) => return Ok(nats),
                 Err(error) if attempt == MAX_START_ATTEMPTS => return Err(error),
                 Err(_) => attempt += 1,
@@ -83,18 +83,18 @@ impl Nats {
             node.start().context("cannot start nats-server; check that it is installed")?;
             nodes.push(node);
         }
-        Ok(Self { nodes, _directory: directory })
+        Ok(Self { nodes, directory })
     }
 
     /// Creates the stream as soon as the cluster has formed, and moves the stream's leader to the front.
-    async fn wait_for_stream(&mut self) -> anyhow::Result<()> {
+    async fn wait_for_stream(&mut self, retained: i64) -> anyhow::Result<()> {
         let start = Instant::now();
         let leader = loop {
             self.nodes
                 .iter_mut()
                 .try_for_each(Node::ensure_running)
                 .context("nats-server exited; version 2.10 or later is required")?;
-            let response = timeout(CREATE_TIMEOUT, create_stream(&self.nodes[0])).await;
+            let response = timeout(CREATE_TIMEOUT, create_stream(&self.nodes[0], retained)).await;
             match response.context("no response").flatten() {
                 Err(_) if start.elapsed() < START_TIMEOUT => sleep(RETRY_DELAY).await,
                 leader => break leader.context("cannot create the NATS JetStream stream")?,
@@ -102,6 +102,37 @@ impl Nats {
         };
         self.nodes.rotate_left(leader);
         Ok(())
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        self.directory.path()
+    }
+
+    pub(super) async fn context(&self) -> anyhow::Result<Context> {
+        connect(&self.nodes[0]).await
+    }
+
+    /// Starts a follower without its data, and waits until it has all records again.
+    pub(super) async fn replace_replica(&mut self) -> anyhow::Result<()> {
+        let context = self.context().await?;
+        let node = &mut self.nodes[NODES - 1];
+        node.kill().await?;
+        let store = node.log.with_extension("");
+        std::fs::rename(&store, store.with_extension("old"))?;
+        node.start()?;
+        let blocks = |store: &Path| {
+            std::fs::read_dir(store.join("jetstream/$G/streams").join(TOPIC).join("msgs")).map_or(0, Iterator::count)
+        };
+        loop {
+            node.ensure_running()?;
+            sleep(RETRY_DELAY).await;
+            let info = context.get_stream(TOPIC).await.ok().and_then(|stream| stream.cached_info().cluster.clone());
+            let is_current = info.is_some_and(|cluster| cluster.replicas.iter().all(|replica| replica.current));
+            // The leader counts a replica as current until it has noticed the loss. An index file may be missing.
+            if is_current && blocks(&store) + 1 >= blocks(&store.with_extension("old")) {
+                return Ok(());
+            }
+        }
     }
 
     /// Connects `count` JetStream clients to the cluster.
@@ -121,13 +152,9 @@ async fn connect(node: &Node) -> anyhow::Result<Context> {
 }
 
 /// Creates the stream and returns the index of its leader.
-async fn create_stream(node: &Node) -> anyhow::Result<usize> {
-    let config = stream::Config {
-        name: TOPIC.to_owned(),
-        num_replicas: NODES,
-        max_messages: RETAINED_RECORDS,
-        ..Default::default()
-    };
+async fn create_stream(node: &Node, retained: i64) -> anyhow::Result<usize> {
+    let config =
+        stream::Config { name: TOPIC.to_owned(), num_replicas: NODES, max_messages: retained, ..Default::default() };
     let stream = connect(node).await?.get_or_create_stream(config).await?;
     let leader = stream.cached_info().cluster.as_ref().and_then(|cluster| cluster.leader.as_ref());
     Ok(leader.context("the NATS JetStream stream has no leader")?.parse()?)
@@ -145,13 +172,39 @@ pub(super) async fn append(context: &Context, batch: usize) -> anyhow::Result<()
     Ok(())
 }
 
-/// Subscribes to new records with the cheapest consumer kind: ordered push, in memory and without acknowledgements.
+/// Publishes this many records, in pipelines of a few megabytes.
+pub(super) async fn fill(context: &Context, value: &[u8], records: u64) -> anyhow::Result<()> {
+    let (value, batch) = (bytes::Bytes::copy_from_slice(value), ((4 << 20) / value.len()).clamp(1, 2000));
+    for first in (0..records).step_by(batch) {
+        let mut acknowledgements = Vec::new();
+        for _ in first..records.min(first + batch as u64) {
+            acknowledgements.push(context.publish(TOPIC, value.clone()).await?.into_future());
+        }
+        futures_util::future::try_join_all(acknowledgements).await?;
+    }
+    Ok(())
+}
+
+/// Reads this many records from the start.
+pub(super) async fn read(context: &Context, records: u64) -> anyhow::Result<()> {
+    subscribe(context, DeliverPolicy::All, records as usize).await?.await
+}
+
 pub(super) async fn follow(
     context: &Context,
     records: usize,
 ) -> anyhow::Result<BoxFuture<'static, anyhow::Result<()>>> {
+    subscribe(context, DeliverPolicy::New, records).await
+}
+
+/// Subscribes with the cheapest consumer kind: ordered push, in memory and without acknowledgements.
+async fn subscribe(
+    context: &Context,
+    deliver_policy: DeliverPolicy,
+    records: usize,
+) -> anyhow::Result<BoxFuture<'static, anyhow::Result<()>>> {
     let deliver_subject = context.client().new_inbox();
-    let config = push::OrderedConfig { deliver_subject, deliver_policy: DeliverPolicy::New, ..Default::default() };
+    let config = push::OrderedConfig { deliver_subject, deliver_policy, ..Default::default() };
     let mut messages = context.create_consumer_on_stream(config, TOPIC).await?.messages().await?;
     Ok(Box::pin(async move {
         for _ in 0..records {

@@ -6,19 +6,25 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-/// Returns an address that forwards to `target` with this round-trip time.
-pub(super) async fn start(target: SocketAddr, round_trip: Duration) -> anyhow::Result<SocketAddr> {
+/// Returns an address that forwards to `target` with this round-trip time, for as long as `tasks` exists.
+pub(super) async fn start(
+    target: SocketAddr,
+    round_trip: Duration,
+    tasks: &mut JoinSet<()>,
+) -> anyhow::Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
-    tokio::spawn(async move {
+    tasks.spawn(async move {
+        let mut directions = JoinSet::new();
         while let Ok((near, _)) = listener.accept().await {
             let Ok(far) = TcpStream::connect(target).await else { continue };
             let _ = near.set_nodelay(true).and(far.set_nodelay(true));
             let (near, far) = (near.into_split(), far.into_split());
-            tokio::spawn(forward(near.0, far.1, round_trip / 2));
-            tokio::spawn(forward(far.0, near.1, round_trip / 2));
+            directions.spawn(forward(near.0, far.1, round_trip / 2));
+            directions.spawn(forward(far.0, near.1, round_trip / 2));
         }
     });
     Ok(address)

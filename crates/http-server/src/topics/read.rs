@@ -99,8 +99,12 @@ impl<S: Store> Feed for RecordFeed<S> {
 /// Converts a record or a gap to a line of the response.
 fn describe(item: Item) -> RecordLine {
     match item {
-        Item::Gap(Gap { partition, from, to, restored }) => {
-            let reason = if restored { GapReason::Restore } else { GapReason::Retention };
+        Item::Gap(Gap { partition, from, to, restored, damaged }) => {
+            let reason = match (restored, damaged) {
+                (true, _) => GapReason::Restore,
+                (_, true) => GapReason::Damage,
+                _ => GapReason::Retention,
+            };
             RecordLine::Gap { gap: RecordGap { partition, from, to, reason } }
         }
         Item::Record(Record { partition, offset, time_ms, written_ms, node, key, value }) => {
@@ -130,7 +134,11 @@ fn first_request(topic: String, query: &RecordsQuery) -> Result<Read, Problem> {
     };
     let listed = query.partition.iter().flat_map(|list| list.split(','));
     let partitions = listed.map(number).collect::<Result<Vec<_>, _>>()?;
-    let from = match (&query.group, query.from.as_deref().map(str::trim)) {
+    let from = query.from.as_deref().map(str::trim);
+    let named =
+        from.and_then(|from| from.split_once('@')).and_then(|(id, position)| Some((id.parse().ok()?, position)));
+    let (id, from) = named.map_or((query.topic_id, from), |(id, position)| (Some(id), Some(position)));
+    let from = match (&query.group, from) {
         (Some(_), Some(_)) => return Err(Problem::invalid("`from` and `group` are mutually exclusive")),
         (Some(group), None) => Start::Group(group.clone()),
         (None, None | Some("start")) => Start::Oldest,
@@ -153,7 +161,7 @@ fn first_request(topic: String, query: &RecordsQuery) -> Result<Read, Problem> {
         return Err(Problem::invalid("limit: must be at least 1"));
     }
     let consistency = convert::consistency(query.consistency);
-    Ok(Read { topic, id: query.topic_id, partitions, from, consistency, ..Read::default() })
+    Ok(Read { topic, id, partitions, from, consistency, ..Read::default() })
 }
 
 /// Parses a list of `partition:offset` pairs, such as `0:17,1:9`.

@@ -45,6 +45,7 @@ pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     check_keys(inputs, findings);
     check_webhooks(&inputs.state, findings);
     check_storage(&inputs.state, findings);
+    check_damage(inputs, findings);
     check_admissions(inputs, findings);
     super::tokens::check(inputs.state.auth().tokens(), inputs.now_ms, findings);
 }
@@ -108,6 +109,9 @@ fn check_health(inputs: &Inputs, health: &NodeHealth, title: &str, findings: &mu
         findings.push(
             Finding::fixed(Kind::DiskFull, format!("{title} is out of disk space"), advice).critical().detail(free),
         );
+    } else if health.refuses_records {
+        let message = format!("{title} has no disk space for more records of topics");
+        findings.push(Finding::fixed(Kind::DiskLow, message, advice).critical().detail(free));
     } else if level.is_some() {
         findings.push(Finding::fixed(Kind::DiskLow, format!("{title} is low on disk space"), advice).detail(free));
     }
@@ -118,6 +122,11 @@ fn check_health(inputs: &Inputs, health: &NodeHealth, title: &str, findings: &mu
         let message = format!("{title} is behind the others, and could not take a write");
         let advice = "If it does not catch up, check its disk and its network; see `longshore cluster status`";
         let detail = format!("Log entries that it has not applied: {lag}");
+        findings.push(Finding::fixed(Kind::ControlNodeLagging, message, advice).detail(detail));
+    } else if health.missing_segments > 0 {
+        let message = format!("{title} lacks older records of topics, and is fetching them");
+        let advice = "If it does not catch up, check its disk and its network; see `longshore cluster status`";
+        let detail = format!("Files that it has yet to fetch: {}", health.missing_segments);
         findings.push(Finding::fixed(Kind::ControlNodeLagging, message, advice).detail(detail));
     }
 }
@@ -196,6 +205,14 @@ fn check_webhooks(state: &State, findings: &mut Vec<Finding>) {
         let advice = format!("Remove the cause, then run `longshore webhook test {name}`");
         let finding = Finding::fixed(Kind::WebhookFailing, message, advice).about(Subject::Webhook, name);
         findings.push(finding.detail(progress.error.clone()).since(since_ms));
+    }
+}
+
+fn check_damage(inputs: &Inputs, findings: &mut Vec<Finding>) {
+    for topic in BTreeSet::from_iter(inputs.health.values().flat_map(|health| &health.damaged_topics)) {
+        let message = format!("Topic {topic} has records that are damaged or missing on every control node");
+        let advice = "Readers get a gap. The nodes' logs name the files; copy them from a backup's directory of topics";
+        findings.push(Finding::fixed(Kind::RecordsLost, message, advice).critical().about(Subject::Topic, topic));
     }
 }
 

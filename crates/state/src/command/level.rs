@@ -60,7 +60,12 @@ impl Command {
             Self::Webhook(command) if command.is_stop() => SAFE_CHANGES,
             Self::Webhook(command) if command.is_sealed() => TASK_CONFIG,
             Self::Txn(txn) if txn.longest_list() > MAX_TXN_OPS_BEFORE_14 => longshore_wire::level::SAFE_DEFAULTS,
-            Self::Topic(TopicCommand::AssignGroup { .. } | TopicCommand::Checkpoint(_))
+            Self::Topic(
+                TopicCommand::AssignGroup { .. }
+                | TopicCommand::Checkpoint(_)
+                | TopicCommand::Trim(_)
+                | TopicCommand::Seal,
+            )
             | Self::SetDefaultQuotas(_)
             | Self::HoldDeletions { time_ms: _, jump_ms: _ }
             | Self::ReleaseDeletions => longshore_wire::level::SAFE_DEFAULTS,

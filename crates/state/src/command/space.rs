@@ -22,6 +22,20 @@ pub enum SpacePriority {
 }
 
 impl Command {
+    /// Whether the command adds records to a topic. Those are refused first when the disks fill up.
+    pub fn appends_records(&self) -> bool {
+        match self {
+            Self::Audited { command: write, .. } | Self::Fenced { write, .. } | Self::ByTask { write, .. } => {
+                write.appends_records()
+            }
+            Self::Append(_) => true,
+            Self::Outbox(OutboxCommand::Deliver { batch, .. }) => !batch.appends.is_empty(),
+            Self::Txn(txn) => txn.operations().any(|op| matches!(op, TxnOp::Append(_))),
+            Self::Topic(TopicCommand::Checkpoint(checkpoint)) => checkpoint.part > 0 || !checkpoint.results.is_empty(),
+            _ => false,
+        }
+    }
+
     /// Whether this command may enter the log although the disks are nearly full.
     pub fn space_priority(&self) -> SpacePriority {
         match self {
@@ -32,9 +46,7 @@ impl Command {
                 SpacePriority::Automatic
             }
             Self::Topic(TopicCommand::Create { .. }) => SpacePriority::None,
-            Self::Topic(TopicCommand::Checkpoint(checkpoint)) if checkpoint.part > 0 || !checkpoint.results.is_empty() => {
-                SpacePriority::None
-            }
+            Self::Topic(_) if self.appends_records() => SpacePriority::None,
             Self::Queue(QueueCommand::Add { .. } | QueueCommand::Start { .. }) => SpacePriority::None,
             Self::Topic(_)
             // A queued file is freed when its last target ends.

@@ -230,7 +230,7 @@ pub(crate) fn audit_event(flows: &Flows, command: &Command, reply: &Reply) -> Op
         | Command::Problem(_)
         | Command::EndLeaseWait
         | Command::Webhook(WebhookCommand::Progress { .. } | WebhookCommand::Seal { .. })
-        | Command::Topic(TopicCommand::Expire { .. })
+        | Command::Topic(TopicCommand::Expire { .. } | TopicCommand::Trim(_) | TopicCommand::Seal)
         | Command::SetDefaultQuotas(_)
         | Command::HoldDeletions { .. }
         | Command::ReleaseDeletions

@@ -12,7 +12,7 @@ use crate::flows::Flows;
 use crate::nodes::record::WorkerNode;
 use crate::outcome::{ApplyContext, Outcome, Reply};
 use crate::problems::{OpenProblems, ProblemCommand};
-use crate::topics::TopicCommand;
+use crate::topics::{SegmentFiles, TopicCommand, Unreadable};
 use longshore_wire::Failure;
 use longshore_wire::level::{STORED_SETTINGS, TOPICS};
 use longshore_wire::topic::{EVENTS, Page, Read};
@@ -141,15 +141,17 @@ impl State {
         self.topics.last_event_id()
     }
 
-    /// Reads one page of a topic from this replica, without waiting for new records. Events are returned as JSON.
+    /// Reads one page of a topic from this replica, without waiting for new records. Events are returned as JSON. The
+    /// read is refused with `NotFound` for an unknown topic, and with `Invalid` for an unknown partition or an offset in
+    /// the future.
     ///
     /// # Errors
-    /// `NotFound` for an unknown topic, and `Invalid` for an unknown partition or an offset in the future.
-    pub fn read_topic(&self, read: &Read) -> Result<Page, Failure> {
+    /// If `files` lack a segment.
+    pub fn read_topic(&self, read: &Read, files: &dyn SegmentFiles) -> Result<Result<Page, Failure>, Unreadable> {
         if read.topic == EVENTS {
-            self.topics.read(read, |record| event_json(record).into_owned())
+            self.topics.read(read, files, |record| event_json(record).into_owned())
         } else {
-            self.topics.read(read, |record| record.value.to_vec())
+            self.topics.read(read, files, |record| record.value.to_vec())
         }
     }
 

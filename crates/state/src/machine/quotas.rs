@@ -1,4 +1,4 @@
-//! The default quotas of keys and topics, which together fit the memory of the smallest voter.
+//! The default quotas of keys and topics, which fit the memory and the disk of the smallest voter.
 
 use crate::command::Command;
 use crate::kv::DEFAULT_KV_QUOTA_BYTES;
@@ -8,22 +8,24 @@ use crate::outcome::{Outcome, Reply};
 use crate::topics::DEFAULT_TOPIC_QUOTA_BYTES;
 use std::sync::Arc;
 
-/// A default quota leaves at least this room, even if the stored data already exceeds the capacity.
+/// A default quota that shrinks leaves at least this room, even if the stored data already exceeds what fits.
 const MIN_ROOM_BYTES: u64 = 32 << 20;
 
 impl State {
-    /// The command that fits the default quotas to a `capacity` in bytes, unless they were fitted to it before. Keys
-    /// and topics each get what they hold now, and half of the rest.
-    pub fn default_quotas_update(&self, capacity: u64) -> Option<Command> {
+    /// The command that fits the default quotas to a voter that has `memory` bytes for keys, and `free_disk` bytes on
+    /// its disk. Topics get half of the disk space that nothing else uses. `None` if neither would change by a tenth.
+    pub fn default_quotas_update(&self, memory: u64, free_disk: u64) -> Option<Command> {
+        let old = self.cluster()?.default_quotas;
+        let old = old.unwrap_or(DefaultQuotas { keys: DEFAULT_KV_QUOTA_BYTES, topics: DEFAULT_TOPIC_QUOTA_BYTES });
         let (keys, topics) = (self.kv_usage().0, self.topics.usage().0);
-        let room = (capacity.saturating_sub(keys + topics) / 2).max(MIN_ROOM_BYTES);
-        let fitted = (capacity < DEFAULT_KV_QUOTA_BYTES + DEFAULT_TOPIC_QUOTA_BYTES).then(|| DefaultQuotas {
-            capacity,
-            keys: DEFAULT_KV_QUOTA_BYTES.min(keys + room),
-            topics: DEFAULT_TOPIC_QUOTA_BYTES.min(topics + room),
-        });
-        let [old, new] = [self.cluster()?.default_quotas, fitted].map(|quotas| quotas.map(|quotas| quotas.capacity));
-        (old != new).then_some(Command::SetDefaultQuotas(fitted))
+        let fit = |wanted: u64, used: u64, old: u64| wanted.max(old.min(used + MIN_ROOM_BYTES));
+        let new = DefaultQuotas {
+            keys: fit(memory.min(DEFAULT_KV_QUOTA_BYTES), keys, old.keys),
+            topics: fit(free_disk.saturating_add(topics) / 2, topics, old.topics),
+        };
+        let has_changed = |old: u64, new: u64| old.abs_diff(new) > old / 10;
+        (has_changed(old.keys, new.keys) || has_changed(old.topics, new.topics))
+            .then_some(Command::SetDefaultQuotas(Some(new)))
     }
 
     pub(super) fn set_default_quotas(&mut self, quotas: Option<DefaultQuotas>) -> Outcome {

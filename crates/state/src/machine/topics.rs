@@ -25,9 +25,14 @@ impl State {
         self.topics.append(append, Stamp::new(ctx.now_ms, node.as_deref()), rule).map(Reply::Appended)
     }
 
-    /// The size of all keys and records. A snapshot is at least this large.
+    /// The size of all keys and records.
     pub fn data_bytes(&self) -> u64 {
         self.kv.usage().0 + self.topics.iter().map(Topic::bytes).sum::<u64>()
+    }
+
+    /// The size of the keys and records in memory. A snapshot is at least this large.
+    pub fn memory_bytes(&self) -> u64 {
+        self.kv.usage().0 + self.topics.memory_bytes()
     }
 
     fn quota_rule(&self) -> QuotaRule {
@@ -129,6 +134,8 @@ impl State {
                 }
                 self.topics.expire(topic, ctx.now_ms)
             }
+            TopicCommand::Trim(trim) => self.topics.trim(trim),
+            TopicCommand::Seal => Ok(()),
             TopicCommand::SetQuota { bytes } => self.topics.set_quota(*bytes),
         }?;
         Ok(Reply::Done)

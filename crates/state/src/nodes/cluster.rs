@@ -58,8 +58,6 @@ pub struct Cluster {
 /// The quotas that apply unless an operator has set them, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefaultQuotas {
-    /// How much the smallest voter could hold when they were chosen.
-    pub capacity: u64,
     pub keys: u64,
     pub topics: u64,
 }

@@ -1,4 +1,5 @@
-//! Consecutive records in one immutable allocation, shared by all clones of the state. Snapshots store the same layout:
+//! Consecutive records in one immutable allocation, shared by all clones of the state. Snapshots and segments
+//! store the same layout:
 //!
 //! ```text
 //! seq (8) │ time (8) │ key length (2, 0 = no key) │ value length (4) │ key │ value      (little-endian)
@@ -57,7 +58,7 @@ impl<'a> RecordRef<'a> {
         header_bytes(self.written_ms, self.node) + self.key.map_or(0, str::len) + self.value.len()
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let key = self.key.unwrap_or_default();
         out.reserve(self.size());
         out.extend_from_slice(&self.seq.to_le_bytes());
@@ -114,9 +115,8 @@ pub(super) struct Chunk {
     pub(super) first_offset: u64,
     /// The number of records in the chunk.
     pub(super) count: u32,
-    /// The range of `data` that belongs to this chunk.
+    /// The range of `data` that retention has left.
     span: Range<usize>,
-    /// The buffer of encoded records, which several chunks may share.
     data: Arc<[u8]>,
 }
 
@@ -154,26 +154,6 @@ impl Chunk {
             span: 0..data.len(),
             data: data.into(),
         })
-    }
-
-    /// Moves chunks into one shared allocation.
-    pub(super) fn share(chunks: &mut [Self]) {
-        let data: Arc<[u8]> = chunks.iter().map(Self::bytes).collect::<Vec<_>>().concat().into();
-        let mut start = 0;
-        for chunk in chunks {
-            chunk.span = start..start + chunk.span.len();
-            chunk.data = Arc::clone(&data);
-            start = chunk.span.end;
-        }
-    }
-
-    /// Splits off the leading records that fit into `bytes`. The result may be empty.
-    pub(super) fn split_front(&mut self, bytes: usize) -> Self {
-        let whole = self.clone();
-        while self.records().next().is_some_and(|record| self.span.start + record.size() <= whole.span.start + bytes) {
-            self.pop();
-        }
-        Self { count: whole.count - self.count, span: whole.span.start..self.span.start, ..whole }
     }
 
     /// The offset after the chunk's last record.

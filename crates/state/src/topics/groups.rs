@@ -137,10 +137,13 @@ impl Topic {
             return;
         }
         for number in partitions {
-            if let Some(offset) = self.groups.values().map(|group| group.get(&number).copied().unwrap_or(0)).min() {
-                self.trim(number, offset);
-            }
+            self.trim(number, self.consumed(number));
         }
+    }
+
+    /// The offset up to which every group has consumed a partition; 0 if there is no group.
+    pub(super) fn consumed(&self, number: u32) -> u64 {
+        self.groups.values().map(|group| group.get(&number).copied().unwrap_or(0)).min().unwrap_or(0)
     }
 
     /// Checks that a committed offset is within the partition, and that the group is at the expected offset, if one is

@@ -1,11 +1,10 @@
-//! One partition: its chunks by offset, and the gaps that restores have left.
+//! One partition: its older records in segments, its newer ones in chunks, and the gaps that restores have left.
 //!
 //! Readers hold clones of the state, so a chunk cannot grow in place. Instead, each append adds a small chunk to the
-//! tail, and a full tail is joined into one chunk. The allocator rounds sizes up by as much as a quarter, so chunks are
-//! finally moved into blocks of a size that it serves exactly. Each record is copied a fixed number of times, however
-//! much is stored.
+//! tail, and a full tail is joined into one chunk.
 
 use super::chunk::{Chunk, RecordRef, is_full};
+use super::segment::{Front, Segment};
 use imbl::OrdMap;
 use longshore_wire::topic::PartitionInfo;
 use std::ops::{Bound, Range};
@@ -13,20 +12,16 @@ use std::ops::{Bound, Range};
 /// Maximum number of unmerged chunks at the end of a partition. A longer tail makes cloning more expensive, and a
 /// shorter one increases the chunk overhead per record.
 const MAX_TAIL_CHUNKS: usize = 32;
-/// The size of an allocation that chunks share: a power of two, minus the size of an `Arc`'s reference counts.
-const BLOCK_BYTES: usize = 512 * 1024 - 16;
 
 /// The stored records of one topic partition.
 #[derive(Clone, Default)]
 pub(super) struct Partition {
-    /// The merged chunks, keyed by the offset after each chunk's last record. No chunk is empty.
-    sealed: OrdMap<u64, Chunk>,
+    /// Keyed by the offset after each segment's last record. They precede all chunks.
+    segments: OrdMap<u64, Segment>,
+    /// The merged chunks, keyed in the same way. No chunk is empty.
+    merged: OrdMap<u64, Chunk>,
     /// The small chunks of recent appends, which have not been merged yet.
     tail: Vec<Chunk>,
-    /// Records from this offset on have not been moved into a block yet.
-    unpacked_from: u64,
-    /// The size of those records. It is an overestimate if retention has removed some.
-    unpacked_bytes: u64,
     /// Offsets that restores have skipped, oldest first.
     pub(super) gaps: Vec<Range<u64>>,
     /// The offset that the next appended record gets.
@@ -35,27 +30,61 @@ pub(super) struct Partition {
     pub(super) records: u64,
     /// The encoded size of the stored records.
     pub(super) bytes: u64,
+    /// The part of `bytes` that is in segments.
+    pub(super) sealed_bytes: u64,
 }
 
 impl Partition {
     /// The offset of the oldest stored record, or `end` if there is none.
     pub(super) fn start(&self) -> u64 {
-        self.front().map_or(self.end, |chunk| chunk.first_offset)
+        match self.segments.get_min() {
+            Some((_, segment)) => segment.front.offset,
+            None => self.front().map_or(self.end, |chunk| chunk.first_offset),
+        }
     }
 
-    pub(super) fn oldest(&self) -> Option<RecordRef<'_>> {
-        self.front()?.records().next()
+    /// The `seq` and the time of the oldest record.
+    pub(super) fn oldest(&self) -> Option<(u64, u64)> {
+        match self.segments.get_min() {
+            Some((_, segment)) => Some((segment.front.seq, segment.front.time_ms)),
+            None => self.front()?.records().next().map(|record| (record.seq, record.time_ms)),
+        }
     }
 
     pub(super) fn info(&self) -> PartitionInfo {
         PartitionInfo { start: self.start(), end: self.end, records: self.records, bytes: self.bytes }
     }
 
-    /// Iterates over the records from offset `from` on.
+    pub(super) const fn memory_bytes(&self) -> u64 {
+        self.bytes - self.sealed_bytes
+    }
+
+    pub(super) fn has_segments(&self) -> bool {
+        !self.segments.is_empty()
+    }
+
+    pub(super) fn segments(&self) -> impl DoubleEndedIterator<Item = &Segment> {
+        self.segments.values()
+    }
+
+    /// The first segment that has records from offset `from` on.
+    pub(super) fn segment_from(&self, from: u64) -> Option<&Segment> {
+        self.segments.get_next(&from.checked_add(1)?).map(|(_, segment)| segment)
+    }
+
+    /// The first chunk that has records from offset `from` on.
+    pub(super) fn chunk_from(&self, from: u64) -> Option<Chunk> {
+        self.chunks_from(from).next().cloned()
+    }
+
+    /// Iterates over the records in memory from offset `from` on.
     pub(super) fn scan(&self, from: u64) -> impl Iterator<Item = RecordRef<'_>> {
-        let sealed = self.sealed.range((Bound::Excluded(from), Bound::Unbounded)).map(|(_, chunk)| chunk);
-        let tail = self.tail.iter().skip_while(move |chunk| chunk.end() <= from);
-        sealed.chain(tail).flat_map(Chunk::records).skip_while(move |record| record.offset < from)
+        self.chunks_from(from).flat_map(Chunk::records).skip_while(move |record| record.offset < from)
+    }
+
+    fn chunks_from(&self, from: u64) -> impl Iterator<Item = &Chunk> {
+        let merged = self.merged.range((Bound::Excluded(from), Bound::Unbounded)).map(|(_, chunk)| chunk);
+        merged.chain(self.tail.iter().skip_while(move |chunk| chunk.end() <= from))
     }
 
     /// The number of stored records from an offset on.
@@ -63,9 +92,8 @@ impl Partition {
         if self.count_offsets(0) == self.records {
             return self.count_offsets(offset);
         }
-        // Records were removed from the middle, which happens only in the topic `events`.
-        let sealed = self.sealed.range((Bound::Excluded(offset), Bound::Unbounded)).map(|(_, chunk)| chunk);
-        sealed.chain(&self.tail).map(|chunk| chunk.end().saturating_sub(chunk.first_offset.max(offset))).sum()
+        // Records were removed from the middle, which happens only in the topic `events`. It has no segments.
+        self.chunks_from(offset).map(|chunk| chunk.end() - chunk.first_offset.max(offset)).sum()
     }
 
     /// The number of offsets that were assigned from `offset` on, not counting those before the oldest stored record.
@@ -80,7 +108,7 @@ impl Partition {
             return;
         }
         if self.tail.last().is_some_and(|last| last.end() != chunk.first_offset) {
-            self.seal();
+            self.merge_tail();
         }
         self.end = self.end.max(chunk.end());
         self.records += u64::from(chunk.count);
@@ -88,29 +116,55 @@ impl Partition {
         self.tail.push(chunk);
         let (records, bytes) = self.tail.iter().fold((0, 0), |sum, c| (sum.0 + c.count, sum.1 + c.bytes().len()));
         if self.tail.len() >= MAX_TAIL_CHUNKS || is_full(records, bytes) {
-            self.seal();
+            self.merge_tail();
         }
     }
 
-    /// Removes the oldest record.
+    /// Adds a segment, in place of the records in memory that it holds.
+    pub(super) fn push_segment(&mut self, segment: Segment) {
+        self.trim(segment.end);
+        self.records += segment.end - segment.front.offset;
+        self.bytes += segment.front.bytes;
+        self.sealed_bytes += segment.front.bytes;
+        self.segments.insert(segment.end, segment);
+    }
+
+    /// Removes the records in segments below the offset `next`. `front` describes the one at that offset.
+    pub(super) fn trim_segments(&mut self, next: u64, front: Option<Front>) {
+        while let Some((end, segment)) = self.segments.get_min().filter(|(_, it)| it.front.offset < next).cloned() {
+            self.segments.remove(&end);
+            let rest = front.filter(|_| next < end);
+            let freed = segment.front.bytes - rest.map_or(0, |rest| rest.bytes);
+            self.records -= rest.map_or(end, |rest| rest.offset) - segment.front.offset;
+            self.bytes -= freed;
+            self.sealed_bytes -= freed;
+            if let Some(front) = rest {
+                let mut segment = segment;
+                segment.front = front;
+                self.segments.insert(end, segment);
+            }
+        }
+    }
+
+    /// Removes the oldest record in memory.
     pub(super) fn pop(&mut self) {
-        let key = self.sealed.get_min().map(|(key, _)| *key);
-        let Some(chunk) = key.and_then(|key| self.sealed.get_mut(&key)).or(self.tail.first_mut()) else { return };
+        let key = self.merged.get_min().map(|(key, _)| *key);
+        let Some(chunk) = key.and_then(|key| self.merged.get_mut(&key)).or(self.tail.first_mut()) else { return };
         self.bytes -= chunk.pop();
         self.records -= 1;
         match (chunk.count, key) {
-            (0, Some(key)) => drop(self.sealed.remove(&key)),
+            (0, Some(key)) => drop(self.merged.remove(&key)),
             (0, None) => drop(self.tail.remove(0)),
             _ => {}
         }
     }
 
-    /// Removes the records below `offset`.
+    /// Removes the records in memory below `offset`.
     pub(super) fn trim(&mut self, offset: u64) {
-        while let Some((key, chunk)) = self.sealed.get_min().filter(|(key, _)| *key <= offset).cloned() {
+        while let Some((key, chunk)) = self.merged.get_min().filter(|(key, _)| *key <= offset).cloned() {
             self.records -= u64::from(chunk.count);
             self.bytes -= chunk.bytes().len() as u64;
-            self.sealed.remove(&key);
+            self.merged.remove(&key);
         }
         while self.front().is_some_and(|chunk| chunk.first_offset < offset) {
             self.pop();
@@ -126,39 +180,12 @@ impl Partition {
 
     /// The oldest chunk.
     fn front(&self) -> Option<&Chunk> {
-        self.sealed.get_min().map(|(_, chunk)| chunk).or(self.tail.first())
+        self.merged.get_min().map(|(_, chunk)| chunk).or(self.tail.first())
     }
 
-    /// Merges the tail into one chunk, and packs chunks into blocks once they fill one.
-    fn seal(&mut self) {
+    fn merge_tail(&mut self) {
         if let Some(chunk) = Chunk::join(&std::mem::take(&mut self.tail)) {
-            self.unpacked_bytes = self.bytes.min(self.unpacked_bytes + chunk.bytes().len() as u64);
-            self.sealed.insert(chunk.end(), chunk);
+            self.merged.insert(chunk.end(), chunk);
         }
-        while self.unpacked_bytes > BLOCK_BYTES as u64 && self.fill_block().is_some() {}
-    }
-
-    /// Moves the oldest unpacked records into a block. A record that is larger than a block gets a block of its own.
-    fn fill_block(&mut self) -> Option<()> {
-        let mut capacity = BLOCK_BYTES.max(self.scan(self.unpacked_from).next()?.size());
-        let mut block = Vec::new();
-        let mut rest = None;
-        for (_, chunk) in self.sealed.range((Bound::Excluded(self.unpacked_from), Bound::Unbounded)) {
-            let Some(remaining) = capacity.checked_sub(chunk.bytes().len()) else {
-                let front = rest.insert(chunk.clone()).split_front(capacity);
-                if front.count > 0 {
-                    block.push(front);
-                }
-                break;
-            };
-            block.push(chunk.clone());
-            capacity = remaining;
-        }
-        Chunk::share(&mut block);
-        self.unpacked_from = block.last()?.end();
-        self.unpacked_bytes =
-            self.unpacked_bytes.saturating_sub(block.iter().map(|chunk| chunk.bytes().len() as u64).sum());
-        self.sealed.extend(block.into_iter().chain(rest).map(|chunk| (chunk.end(), chunk)));
-        Some(())
     }
 }

@@ -13,6 +13,8 @@ use longshore_wire::{Code, Failure};
 const MAX_RESERVE_BYTES: u64 = 64 * 1024;
 /// The limit on the headroom, which is otherwise an eighth of the quota. It covers a batch from each of many tasks.
 const MAX_HEADROOM_BYTES: u64 = 16 * 1024 * 1024;
+/// How far a topic that is limited by size may exceed the quota, until the leader has trimmed its segments.
+const MAX_UNTRIMMED_BYTES: u64 = 256 * 1024 * 1024;
 
 /// How the quota is enforced, which depends on the cluster's feature level and on the writer's rights.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,7 +35,7 @@ impl Topics {
     }
 
     fn bytes_of(&self, worker: &str) -> u64 {
-        self.iter().map(|topic| topic.worker_bytes.of(worker)).sum()
+        self.iter().map(|topic| topic.worker_bytes.of(worker) + topic.sealed_worker_bytes.of(worker)).sum()
     }
 
     /// The rejection of an append by a worker above its share.
@@ -49,6 +51,11 @@ impl Topics {
     pub(super) fn may_exceed_quota(&self, topic: &Topic, total: u64, quota: u64) -> bool {
         let used = self.bytes;
         let growth = total.saturating_sub(used);
+        // The leader is about to drop as much from the topic's segments.
+        let limit = topic.is_above_size(topic.records() + 1, topic.bytes() + growth).then_some(MAX_UNTRIMMED_BYTES);
+        if limit.is_some_and(|limit| topic.sealed_bytes > 0 && total <= quota.saturating_add(limit.min(quota / 4))) {
+            return true;
+        }
         if topic.bytes() + growth > quota {
             return false;
         }

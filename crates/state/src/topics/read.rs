@@ -1,57 +1,75 @@
 //! Reads pages of records, merged across partitions in append order. Every skipped offset is reported as a gap.
 
+use super::cursor::{Cursor, Unreadable};
 use super::partition::Partition;
+use super::segment::SegmentFiles;
 use super::{RecordRef, Topic, Topics, invalid};
 use longshore_wire::topic::{Gap, Item, MAX_BATCH_RECORDS, Page, Read, Record, Start, check_group_name};
 use longshore_wire::{Code, Failure};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::ops::Range;
 
 /// A page ends with the record that reaches this size. Each reader holds one page, which must fit into a message.
 const PAGE_BYTES: usize = 64 * 1024;
 
 impl Topics {
     /// Reads one page from this replica. `value` returns what the reader gets as a record's value.
-    pub(crate) fn read(&self, read: &Read, value: impl Fn(RecordRef<'_>) -> Vec<u8>) -> Result<Page, Failure> {
-        if read.id.is_some() && read.id != self.get(&read.topic).map(|topic| topic.id) {
-            return Err(Failure::new(Code::NotFound, format!("topic '{}' was deleted", read.topic)));
+    pub(crate) fn read(
+        &self,
+        read: &Read,
+        files: &dyn SegmentFiles,
+        value: impl Fn(RecordRef<'_>) -> Vec<u8>,
+    ) -> Result<Result<Page, Failure>, Unreadable> {
+        let start = || {
+            if read.id.is_some() && read.id != self.get(&read.topic).map(|topic| topic.id) {
+                return Err(Failure::new(Code::NotFound, format!("topic '{}' was deleted", read.topic)));
+            }
+            let topic = self.find(&read.topic)?;
+            Ok((topic, topic.start_position(read)?))
+        };
+        match start() {
+            Ok((topic, position)) => topic.page(read, position, files, value).map(Ok),
+            Err(failure) => Ok(Err(failure)),
         }
-        self.find(&read.topic)?.page(read, value)
     }
 }
 
 impl Topic {
-    /// Reads one page of records and gaps, merged across partitions in append order.
-    fn page(&self, read: &Read, value: impl Fn(RecordRef<'_>) -> Vec<u8>) -> Result<Page, Failure> {
-        let mut next = self.start_position(read)?;
+    /// Reads one page of records and gaps from the position `next`, merged across partitions in append order.
+    fn page(
+        &self,
+        read: &Read,
+        mut next: Vec<(u32, u64)>,
+        files: &dyn SegmentFiles,
+        value: impl Fn(RecordRef<'_>) -> Vec<u8>,
+    ) -> Result<Page, Unreadable> {
         let mut sources = Vec::new();
         for (number, offset) in &mut next {
-            let partition = self.partition_at(*number, *offset)?;
+            let partition = &self.partitions[number];
             if *offset < partition.end {
-                sources.push((*number, partition, partition.scan(*offset).peekable(), offset));
+                sources.push((*number, partition, Cursor::new(partition, files, *offset)?, offset));
             }
         }
         // Keyed by the next record's `seq`. A partition without one comes first, since it may end with a gap.
-        let heads = sources.iter_mut().map(|(_, _, records, _)| records.peek().map(|record| record.seq));
+        let heads = sources.iter().map(|(_, _, cursor, _)| cursor.peek().map(|record| record.seq));
         let mut heap: BinaryHeap<_> = heads.zip(0..).map(Reverse).collect();
         let mut items = Vec::new();
         let mut remaining = MAX_BATCH_RECORDS.min(read.limit as usize);
         let mut bytes = 0;
         let mut caught_up = true;
         while let Some(Reverse((seq, source))) = heap.pop() {
-            let (number, partition, records, offset) = &mut sources[source];
+            let (number, partition, cursor, offset) = &mut sources[source];
             let is_in_range = seq.is_some_and(|seq| read.until.is_none_or(|until| seq < until));
             if is_in_range && (remaining == 0 || bytes >= PAGE_BYTES) {
                 caught_up = false;
                 break;
             }
-            let resume = records.peek().map_or(partition.end, |record| record.offset);
-            items.extend(gaps(*number, partition, **offset, resume).map(Item::Gap));
+            let record = cursor.peek();
+            let resume = record.map_or(partition.end, |record| record.offset);
+            items.extend(gaps(*number, partition, **offset..resume, cursor.lost.0 > 0).map(Item::Gap));
             **offset = resume;
-            let Some(record) = records.next() else { continue };
-            if !is_in_range {
-                continue;
-            }
+            let Some(record) = record.filter(|_| is_in_range) else { continue };
             **offset = record.offset + 1;
             remaining -= 1;
             let value = value(record);
@@ -65,7 +83,8 @@ impl Topic {
                 key: record.key.map(str::to_owned),
                 value,
             }));
-            heap.push(Reverse((records.peek().map(|record| record.seq), source)));
+            cursor.advance()?;
+            heap.push(Reverse((cursor.peek().map(|record| record.seq), source)));
         }
         drop(sources);
         Ok(Page {
@@ -102,13 +121,16 @@ impl Topic {
         position.sort_unstable();
         match position.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             Some(pair) => Err(invalid(format!("partition {} is listed twice in the read request", pair[0].0))),
-            None => Ok(position),
+            None => {
+                position.iter().try_for_each(|(n, offset)| self.partition_at(*n, *offset).map(drop)).map(|()| position)
+            }
         }
     }
 }
 
-/// Splits a range of offsets without records into gaps by cause: a restore, or retention.
-fn gaps(number: u32, partition: &Partition, mut offset: u64, end: u64) -> impl Iterator<Item = Gap> {
+/// Splits a range of offsets without records into gaps by cause: retention, a restore, or damage if `has_lost`.
+fn gaps(number: u32, partition: &Partition, range: Range<u64>, has_lost: bool) -> impl Iterator<Item = Gap> {
+    let Range { start: mut offset, end } = range;
     std::iter::from_fn(move || {
         if offset >= end {
             return None;
@@ -117,6 +139,10 @@ fn gaps(number: u32, partition: &Partition, mut offset: u64, end: u64) -> impl I
         let skipped = partition.gaps.iter().find(|gap| gap.end > from);
         let restored = skipped.is_some_and(|gap| gap.start <= from);
         offset = skipped.map_or(end, |gap| end.min(if restored { gap.end } else { gap.start }));
-        Some(Gap { partition: number, from, to: offset, restored })
+        let is_stored = from >= partition.start();
+        if has_lost && !is_stored {
+            offset = offset.min(partition.start());
+        }
+        Some(Gap { partition: number, from, to: offset, restored, damaged: has_lost && is_stored && !restored })
     })
 }

@@ -3,6 +3,7 @@
 
 use super::checkpoints::CheckpointRecord;
 use super::chunk::Chunk;
+use super::segment::Segment;
 use super::streams::Stream;
 use super::{Creator, Topic, Topics};
 use longshore_wire::data::is_default;
@@ -20,6 +21,17 @@ pub(crate) enum TopicRecord {
     Quota(u64),
     /// Comes before the topic's records.
     Topic(StoredTopic),
+    /// The number that the next segment gets. From level 14.
+    NextSegment(u64),
+    /// Comes before the partition's other records. From level 14.
+    Segment {
+        topic: String,
+        partition: u32,
+        segment: Segment,
+        /// The contents of its file, if the snapshot does not rely on that.
+        #[serde(default, skip_serializing_if = "Option::is_none", with = "serde_bytes")]
+        file: Option<Vec<u8>>,
+    },
     /// A chunk of encoded records, of which the first has `offset`.
     Records {
         topic: String,
@@ -56,6 +68,9 @@ pub(crate) struct StoredTopic {
     seeks: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     advances: u64,
+    /// The size of the records in segments that each worker has appended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    sealed_worker_bytes: Vec<(String, u64)>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -85,12 +100,18 @@ impl Topics {
     pub(crate) fn snapshot(&self) -> impl Iterator<Item = TopicRecord> {
         let topics = self.iter().flat_map(|topic| {
             let records = topic.partitions.iter().flat_map(|(number, partition)| {
-                Chunk::pack(partition.scan(0)).map(|chunk| TopicRecord::Records {
+                let segments = partition.segments().map(|segment| TopicRecord::Segment {
+                    topic: topic.name().to_owned(),
+                    partition: *number,
+                    segment: segment.clone(),
+                    file: None,
+                });
+                segments.chain(Chunk::pack(partition.scan(0)).map(|chunk| TopicRecord::Records {
                     topic: topic.name().to_owned(),
                     partition: *number,
                     offset: chunk.first_offset,
                     data: chunk.bytes().to_vec(),
-                })
+                }))
             });
             let streams = topic.streams.iter().map(|(&id, &stream)| TopicRecord::Stream {
                 topic: topic.name().to_owned(),
@@ -102,7 +123,8 @@ impl Topics {
                 checkpoints.map(|record| TopicRecord::Checkpoint { topic: topic.name().to_owned(), record });
             std::iter::once(TopicRecord::Topic(topic.into())).chain(records).chain(streams).chain(checkpoints)
         });
-        self.quota.map(TopicRecord::Quota).into_iter().chain(topics)
+        let next_segment = (self.next_segment > 0).then_some(TopicRecord::NextSegment(self.next_segment));
+        self.quota.map(TopicRecord::Quota).into_iter().chain(next_segment).chain(topics)
     }
 
     /// Loads one snapshot record.
@@ -114,6 +136,11 @@ impl Topics {
             }
             TopicRecord::Checkpoint { topic, record } => {
                 drop(self.modify(&topic, |topic| topic.checkpoints.insert(record)))
+            }
+            TopicRecord::NextSegment(number) => self.next_segment = number,
+            TopicRecord::Segment { topic, partition, segment, file } => {
+                segment.set_unwritten(file.map(Arc::from));
+                let _ = self.modify(&topic, |topic| topic.modify_partition(partition, |it| it.push_segment(segment)));
             }
             TopicRecord::Topic(stored) => self.insert(stored.into()),
             TopicRecord::Records { topic, partition, offset, data } => {
@@ -141,7 +168,22 @@ impl From<&Topic> for StoredTopic {
         let name = topic.name().to_owned();
         let partitions = partitions.collect();
         let groups = groups.collect();
-        Self { id, name, keep, appended, round_robin, last_ms, existed_by, partitions, groups, seeks, advances }
+        let sealed_worker_bytes =
+            topic.sealed_worker_bytes.iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect();
+        Self {
+            id,
+            name,
+            keep,
+            appended,
+            round_robin,
+            last_ms,
+            existed_by,
+            partitions,
+            groups,
+            seeks,
+            advances,
+            sealed_worker_bytes,
+        }
     }
 }
 
@@ -159,6 +201,7 @@ impl From<StoredTopic> for Topic {
             groups,
             seeks,
             advances,
+            sealed_worker_bytes,
         } = stored;
         let mut topic = Self::new(id, &name, u32::try_from(partitions.len()).unwrap_or(1), keep);
         topic.appended = appended;
@@ -167,6 +210,7 @@ impl From<StoredTopic> for Topic {
         topic.existed_by = existed_by;
         topic.seeks = seeks;
         topic.advances = advances;
+        sealed_worker_bytes.iter().for_each(|(name, bytes)| topic.sealed_worker_bytes.add(Some(name), *bytes));
         for (number, StoredPartition { end, gaps }) in (0..).zip(partitions) {
             topic.modify_partition(number, |partition| {
                 partition.end = end;

@@ -57,8 +57,12 @@ pub struct Topic {
     records: u64,
     /// The size of the stored records, as the quota counts it.
     bytes: u64,
-    /// The part of `bytes` that each worker has appended, by its name.
+    /// The part of `bytes` that is in segments.
+    pub(super) sealed_bytes: u64,
+    /// The size of the records in memory that each worker has appended, by its name.
     pub(super) worker_bytes: Usage,
+    /// The same for the records in segments.
+    pub(super) sealed_worker_bytes: Usage,
 }
 
 impl Topic {
@@ -91,6 +95,10 @@ impl Topic {
         self.bytes
     }
 
+    pub(super) const fn memory_bytes(&self) -> u64 {
+        self.bytes - self.sealed_bytes
+    }
+
     /// How many records were ever appended.
     pub const fn appended(&self) -> u64 {
         self.appended
@@ -102,33 +110,38 @@ impl Topic {
         (self.id, self.appended, self.seeks, self.advances)
     }
 
-    /// Iterates over a partition's stored records from offset `from` on. Does not report gaps.
+    /// Iterates over a partition's records in memory from offset `from` on. Does not report gaps.
     pub fn scan(&self, partition: u32, from: u64) -> impl Iterator<Item = RecordRef<'_>> {
         self.partitions.get(&partition).into_iter().flat_map(move |partition| partition.scan(from))
     }
 
     /// Whether retention by age would remove a record at `now_ms`.
     pub fn has_expired(&self, now_ms: u64) -> bool {
+        self.oldest_partition().and_then(Partition::oldest).is_some_and(|oldest| self.is_expired(oldest, now_ms))
+    }
+
+    /// Whether retention by age would remove the record with this `seq` and time.
+    pub(super) fn is_expired(&self, (seq, time_ms): (u64, u64), now_ms: u64) -> bool {
         let Retention::AgeMs(age) = self.keep else { return false };
-        let (seq, existed_ms) = self.existed_by;
-        self.oldest_partition().and_then(Partition::oldest).is_some_and(|record| {
-            let time_ms = if record.seq < seq && is_future(&record, now_ms) { existed_ms } else { record.time_ms };
-            time_ms.saturating_add(age) <= now_ms
-        })
+        let time_ms = if seq < self.existed_by.0 && is_future(time_ms, now_ms) { self.existed_by.1 } else { time_ms };
+        time_ms.saturating_add(age) <= now_ms
     }
 
     /// Whether the oldest record would block retention by age, because a wrong clock has stamped it in the future.
     pub fn is_undated(&self, now_ms: u64) -> bool {
         let oldest = self.oldest_partition().and_then(Partition::oldest);
         matches!(self.keep, Retention::AgeMs(_))
-            && oldest.is_some_and(|record| record.seq >= self.existed_by.0 && is_future(&record, now_ms))
+            && oldest.is_some_and(|(seq, time_ms)| seq >= self.existed_by.0 && is_future(time_ms, now_ms))
     }
 
     /// Dates such records by the next one with a possible timestamp, or else by the present.
     pub(super) fn date_records(&mut self, now_ms: u64) {
         if let Some(partition) = self.oldest_partition().filter(|_| self.is_undated(now_ms)) {
-            let next = partition.scan(0).find(|record| !is_future(record, now_ms));
-            self.existed_by = next.map_or((self.appended, now_ms), |record| (record.seq, record.time_ms));
+            let sealed = partition.segments().map(|segment| (segment.front.seq, segment.front.time_ms));
+            let mut stamps = sealed.chain(partition.scan(0).map(|record| (record.seq, record.time_ms)));
+            let next = stamps.find(|(_, time_ms)| !is_future(*time_ms, now_ms));
+            drop(stamps);
+            self.existed_by = next.unwrap_or((self.appended, now_ms));
         }
     }
 
@@ -138,17 +151,15 @@ impl Topic {
 
     /// Whether changing the retention to `keep` would drop a stored record at once, or by its age until `until_ms`.
     pub fn would_drop_records(&self, keep: Retention, until_ms: u64) -> bool {
-        let mut changed = Self { keep, ..self.clone() };
+        let changed = Self { keep, ..self.clone() };
         match (self.keep, keep) {
             // Such a change is rejected in any case.
             _ if self.name() == EVENTS => false,
             (_, Retention::Records(0) | Retention::Bytes(0) | Retention::AgeMs(0)) => false,
             (Retention::AgeMs(old), Retention::AgeMs(new)) if new >= old => false,
             (_, Retention::AgeMs(_)) => changed.has_expired(until_ms),
-            _ => {
-                changed.trim_consumed(0..self.partitions());
-                changed.records < self.records || changed.exceeds_size()
-            }
+            (_, Retention::Consumed) => self.partitions.iter().any(|(n, it)| it.lag(self.consumed(*n)) < it.records),
+            _ => changed.exceeds_size(),
         }
     }
 
@@ -174,7 +185,9 @@ impl Topic {
             oldest: OrdSet::new(),
             records: 0,
             bytes: 0,
+            sealed_bytes: 0,
             worker_bytes: Usage::default(),
+            sealed_worker_bytes: Usage::default(),
         }
     }
 
@@ -247,15 +260,17 @@ impl Topic {
 
     /// Applies retention by count or size. The newest record is always retained.
     pub(super) fn trim_to_size(&mut self) {
-        while self.exceeds_size() {
-            self.pop();
-        }
+        while self.exceeds_size() && self.pop() {}
     }
 
-    const fn exceeds_size(&self) -> bool {
+    pub(super) const fn exceeds_size(&self) -> bool {
+        self.is_above_size(self.records, self.bytes)
+    }
+
+    pub(super) const fn is_above_size(&self, records: u64, bytes: u64) -> bool {
         match self.keep {
-            Retention::Records(max) => self.records > max,
-            Retention::Bytes(max) => self.bytes > max && self.records > 1,
+            Retention::Records(max) => records > max,
+            Retention::Bytes(max) => bytes > max && records > 1,
             Retention::All | Retention::AgeMs(_) | Retention::Consumed => false,
         }
     }
@@ -263,23 +278,23 @@ impl Topic {
     /// Deletes up to `MAX_EXPIRED_PER_COMMAND` records that have exceeded the retention age.
     pub(super) fn expire(&mut self, now_ms: u64) {
         for _ in 0..MAX_EXPIRED_PER_COMMAND {
-            if !self.has_expired(now_ms) {
+            if !(self.has_expired(now_ms) && self.pop()) {
                 break;
             }
-            self.pop();
         }
     }
 
     /// Modifies a partition, and updates the totals and the index of oldest records.
     pub(super) fn modify_partition(&mut self, number: u32, change: impl FnOnce(&mut Partition)) {
         let Some(partition) = self.partitions.get_mut(&number).map(Arc::make_mut) else { return };
-        let oldest = |partition: &Partition| partition.oldest().map(|record| (record.seq, number));
+        let oldest = |partition: &Partition| partition.oldest().map(|(seq, _)| (seq, number));
         let before = oldest(partition);
         let records = partition.records;
-        let bytes = partition.bytes;
+        let (bytes, sealed_bytes) = (partition.bytes, partition.sealed_bytes);
         change(partition);
         self.records = self.records - records + partition.records;
         self.bytes = self.bytes - bytes + partition.bytes;
+        self.sealed_bytes = self.sealed_bytes - sealed_bytes + partition.sealed_bytes;
         let after = oldest(partition);
         if before != after {
             self.oldest.extend(after);
@@ -297,9 +312,10 @@ impl Topic {
         self.modify_partition(number, |partition| partition.push(chunk));
     }
 
-    /// Removes a partition's records below `offset`.
+    /// Removes a partition's records below `offset`, unless its oldest ones are in a segment.
     pub(super) fn trim(&mut self, number: u32, offset: u64) {
-        if let Some(partition) = self.partitions.get(&number).filter(|_| !self.worker_bytes.is_empty()) {
+        let Some(partition) = self.partitions.get(&number).filter(|it| !it.has_segments()) else { return };
+        if !self.worker_bytes.is_empty() {
             for record in partition.scan(0).take_while(|record| record.offset < offset) {
                 self.worker_bytes.subtract(record.node, record.size() as u64);
             }
@@ -307,14 +323,14 @@ impl Topic {
         self.modify_partition(number, |partition| partition.trim(offset));
     }
 
-    /// Removes the oldest record across all partitions.
-    fn pop(&mut self) {
-        if let Some(&(_, number)) = self.oldest.get_min() {
-            if let Some(record) = self.partitions.get(&number).and_then(|partition| partition.oldest()) {
-                self.worker_bytes.subtract(record.node, record.size() as u64);
-            }
-            self.modify_partition(number, Partition::pop);
-        }
+    /// Removes the oldest record across all partitions. Returns false if there is none, or if it is in a segment.
+    fn pop(&mut self) -> bool {
+        let Some(&(_, number)) = self.oldest.get_min() else { return false };
+        let in_memory = self.partitions.get(&number).filter(|partition| !partition.has_segments());
+        let Some(record) = in_memory.and_then(|partition| partition.scan(0).next()) else { return false };
+        self.worker_bytes.subtract(record.node, record.size() as u64);
+        self.modify_partition(number, Partition::pop);
+        true
     }
 
     /// Chooses a record's partition. The hash must never change: it is documented, and stored records depend on it.
@@ -332,8 +348,8 @@ impl Topic {
     }
 }
 
-const fn is_future(record: &RecordRef<'_>, now_ms: u64) -> bool {
-    record.time_ms > now_ms.saturating_add(CLOCK_SKEW_MS)
+const fn is_future(time_ms: u64, now_ms: u64) -> bool {
+    time_ms > now_ms.saturating_add(CLOCK_SKEW_MS)
 }
 
 impl fmt::Debug for Topic {

@@ -104,7 +104,11 @@ fn records_of_tasks_name_their_worker() {
     fixture.run(Command::Append(append.clone()));
     write(&mut fixture, ("app", 1), in_txn(TxnOp::Append(append))).unwrap();
     fixture.reload();
-    let mut page = fixture.state.read_topic(&Read { topic: "sales".into(), limit: 9, ..Read::default() }).unwrap();
+    let mut page = fixture
+        .state
+        .read_topic(&Read { topic: "sales".into(), limit: 9, ..Read::default() }, &longshore_state::NoFiles)
+        .unwrap()
+        .unwrap();
     page.pack();
     page.unpack();
     let nodes = page.items.into_iter().map(|item| if let Item::Record(record) = item { record.node } else { None });
@@ -162,13 +166,16 @@ fn default_quotas_start_from_the_stored_data_and_survive_a_snapshot() {
     let mut fixture = shops();
     let records = vec![NewRecord { value: vec![0; 500_000], ..NewRecord::default() }];
     (0..9).for_each(|_| fixture.run(Command::Append(Append { topic: "sales".into(), records: records.clone() })));
-    let mut fit = |capacity| {
-        fixture.run(fixture.state.default_quotas_update(capacity).unwrap());
+    let mut fit = |(memory, disk)| {
+        fixture.run(fixture.state.default_quotas_update(memory, disk).unwrap());
         fixture.reload();
-        assert_eq!(fixture.state.default_quotas_update(capacity), None);
+        assert_eq!(fixture.state.default_quotas_update(memory, disk), None);
         [fixture.state.kv_usage().1 / MIB, fixture.state.topics().usage().1 / MIB]
     };
-    assert_eq!([448 * MIB, MIB, 4096 * MIB].map(&mut fit), [[221, 226], [32, 36], [1024, 1024]]);
+    assert_eq!(
+        [(448 * MIB, 996 * MIB), (MIB, MIB), (4096 * MIB, 80_000 * MIB)].map(&mut fit),
+        [[448, 500], [32, 36], [1024, 40_002]]
+    );
 }
 
 #[test]

@@ -101,7 +101,11 @@ fn no_record_is_older_than_the_time_that_a_checkpoint_has_set() {
     fixture.now_ms = 9000;
     fixture.checkpoint(Checkpoint { advance_time: true, ..checkpoint(1, 0, 5) }).unwrap();
     fixture.restart();
-    let page = fixture.state.read_topic(&Read { topic: "t".into(), limit: 9, ..Read::default() }).unwrap();
+    let page = fixture
+        .state
+        .read_topic(&Read { topic: "t".into(), limit: 9, ..Read::default() }, &longshore_state::NoFiles)
+        .unwrap()
+        .unwrap();
     assert_eq!((page.time_ms, page.advances), (9000, 1));
     fixture.now_ms = 8000;
     fixture.append(1).unwrap();

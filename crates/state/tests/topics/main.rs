@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod checkpoints;
+mod history;
 mod model;
 mod quota;
 mod rules;
@@ -16,6 +17,7 @@ struct Fixture {
     state: State,
     /// The time that is stamped on new proposals. Tests advance it by hand.
     now_ms: u64,
+    disk: history::Disk,
 }
 
 impl Fixture {
@@ -26,7 +28,7 @@ impl Fixture {
 
     /// Like [`Fixture::new`], in a cluster with this feature level.
     fn at_level(level: u32, partitions: u32, keep: Retention) -> Self {
-        let mut fixture = Self { state: State::default(), now_ms: 0 };
+        let mut fixture = Self { state: State::default(), now_ms: 0, disk: history::Disk::default() };
         let node = NodeId::from_u128(1);
         let boot = RequestId::default();
         let name = "c".to_owned();
@@ -89,7 +91,7 @@ impl Fixture {
         let mut read = Read { topic: "t".into(), from, limit: 37, ..Read::default() };
         let mut items = Vec::new();
         loop {
-            let page = self.state.read_topic(&read).unwrap();
+            let page = self.state.read_topic(&read, &self.disk).unwrap().unwrap();
             items.extend(page.items);
             if page.caught_up {
                 return items;

@@ -186,7 +186,7 @@ fn gaps_report_their_cause_and_consumer_can_commit_across_them() {
     fixture.change(TopicCommand::Commit(commit("g", 1, None))).unwrap();
     fixture.state.restore(100, None, NodeId::from_u128(9), 1);
     fixture.append(1).unwrap();
-    let gap = |from, to, restored| Item::Gap(Gap { partition: 0, from, to, restored });
+    let gap = |from, to, restored| Item::Gap(Gap { partition: 0, from, to, restored, damaged: false });
     assert_eq!(fixture.read(Start::Group("g".into()))[..2], [gap(1, 3, false), gap(3, 1_000_000, true)]);
     assert_eq!(fixture.read(Start::Offset(50))[0], gap(50, 1_000_000, true));
     fixture.change(TopicCommand::Commit(commit("g", 1_000_001, Some(1_000_000)))).unwrap();
@@ -197,9 +197,17 @@ fn read_stops_at_until_and_detects_recreated_topic() {
     let mut fixture = Fixture::new(2, Retention::All);
     fixture.append(5).unwrap();
     let read = Read { topic: "t".into(), until: Some(3), limit: 10, ..Read::default() };
-    let page = fixture.state.read_topic(&read).unwrap();
+    let page = fixture.state.read_topic(&read, &longshore_state::NoFiles).unwrap().unwrap();
     assert_eq!((page.items.len(), page.next, page.caught_up), (3, vec![(0, 2), (1, 1)], true));
     fixture.change(TopicCommand::Delete { topic: "t".into() }).unwrap();
     fixture.change(TopicCommand::Create { topic: "t".into(), partitions: None, keep: None }).unwrap();
-    assert_eq!(fixture.state.read_topic(&Read { id: Some(page.id), ..read }).unwrap_err().code, Code::NotFound);
+    assert_eq!(
+        fixture
+            .state
+            .read_topic(&Read { id: Some(page.id), ..read }, &longshore_state::NoFiles)
+            .unwrap()
+            .unwrap_err()
+            .code,
+        Code::NotFound
+    );
 }

@@ -23,7 +23,15 @@ fn a_consumer_cannot_commit_until_it_has_followed_a_seek() {
     assert_eq!(fixture.change(guarded(10, 0)).unwrap_err().code, Code::Conflict);
     let group = fixture.state.topics().find("t").unwrap().info_of_group("g", false).groups.remove(0);
     assert_eq!((group.offsets, group.seeks), (vec![(0, 8)], vec![Seek { partition: 0, number: 1, offset: 2 }]));
-    assert_eq!(fixture.state.read_topic(&Read { topic: "t".into(), ..Read::default() }).unwrap().seeks, 1);
+    assert_eq!(
+        fixture
+            .state
+            .read_topic(&Read { topic: "t".into(), ..Read::default() }, &longshore_state::NoFiles)
+            .unwrap()
+            .unwrap()
+            .seeks,
+        1
+    );
     fixture.change(guarded(5, 1)).unwrap();
 }
 
@@ -44,7 +52,7 @@ fn a_packed_page_is_smaller_and_unpacks_to_the_same_items() {
     let mut fixture = Fixture::new(2, Retention::Records(50));
     fixture.append(60).unwrap();
     let read = Read { topic: "t".into(), from: Start::Offset(0), limit: 100, ..Read::default() };
-    let page = fixture.state.read_topic(&read).unwrap();
+    let page = fixture.state.read_topic(&read, &longshore_state::NoFiles).unwrap().unwrap();
     let mut packed = page.clone();
     packed.pack();
     assert!(encode(&packed).len() + 45 * 40 < encode(&page).len());

@@ -40,7 +40,7 @@ fn position(index: u64) -> Position {
 /// Writes the test cluster's state to `saved.snap` in `dir`, and returns the file's path.
 fn save_snapshot(dir: &Path) -> PathBuf {
     let path = dir.join("saved.snap");
-    write(&state(), Some(position(9)), &[], &mut File::create(&path).unwrap()).unwrap();
+    write(&state(), Some(position(9)), &[], &mut File::create(&path).unwrap(), &mut |_| Ok(None)).unwrap();
     path
 }
 
@@ -67,10 +67,10 @@ fn a_snapshot_of_a_newer_level_verifies_but_does_not_load() {
     cluster.level = longshore_wire::level::CURRENT + 1;
     let head = std::collections::BTreeMap::from([("head", Head { cluster: Some(cluster), ..Head::default() })]);
     state.edit(9, &snapshot::Edit::Put(longshore_wire::encode(&head))).unwrap().unwrap();
-    write(&state, Some(position(9)), &[], &mut bytes).unwrap();
+    write(&state, Some(position(9)), &[], &mut bytes, &mut |_| Ok(None)).unwrap();
     fs::write(&file, &bytes).unwrap();
     assert_eq!(verify(file.path()).unwrap().counts, state.counts());
-    assert!(load(file.path()).unwrap_err().to_string().contains("too new"));
+    assert!(load(file.path(), None).unwrap_err().to_string().contains("too new"));
     fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
     assert!(verify(file.path()).unwrap_err().to_string().contains("is truncated"));
 }
