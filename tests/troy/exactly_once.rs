@@ -233,6 +233,55 @@ fn a_window_with_more_results_than_one_request_takes_is_written_once() {
 }
 
 #[test]
+fn an_upgrade_that_changes_renames_or_removes_a_window_keeps_its_records() {
+    if !is_built() {
+        return;
+    }
+    let windowed = |name: &str, rule: &str| {
+        format!(
+            "define window {name} from tumbling with {rule} end;
+            select aggr::win::collect_flattened(event.id) from in[{name}] group by set(event.key) into out;"
+        )
+    };
+    // Each case has the old select, the new one, and the results. Record 0 keeps a window of its own open.
+    let cases = [
+        (windowed("w", "size = 3"), windowed("renamed", "size = 3"), json!([[1, 2, 3], [4, 5, 6]])),
+        (windowed("w", "size = 9"), windowed("w", "size = 3"), json!([[1, 2, 3], [4, 5, 6]])),
+        (
+            windowed("w", "interval = 1_000_000_000_000_000_000"),
+            "select event.id from in into out;".to_owned(),
+            json!([0, 1, 2, 3, 4, 5, 6]),
+        ),
+    ];
+    let cluster = Cluster::start_single(1);
+    let cli = cluster.cli(0);
+    for (number, (old, new, expected)) in cases.iter().enumerate() {
+        let (input, output) = (format!("in{number}"), format!("out{number}"));
+        let deploy_select = |select| {
+            let pipeline = pipeline_between(&input, select, &output);
+            deploy(&cli, &output, &[&topic_connector(&input), &topic_connector(&output), &pipeline], "");
+        };
+        let append = |id: u8| cli.text(&["topic", "append", &input, &json!({"id": id, "key": id > 0}).to_string()]);
+        for topic in [&input, &output] {
+            cli.text(&["topic", "create", topic, "--partitions=1"]);
+        }
+        (0..6).for_each(|id| drop(append(id)));
+        deploy_select(old);
+        cli.text(&["flow", "start", &output, &format!("--on=partitions:{input}"), "--wait"]);
+        wait_for("a checkpoint of all records", || {
+            let group = cli.get(&format!("/v1/topics/{input}/groups/{output}"))?;
+            let state = serde_json::from_str(group["states"][0]["state"].as_str().unwrap_or("null"));
+            if state.is_ok_and(|state: Value| state["read"]["0"] == 6) { Ok(()) } else { Err(group.to_string()) }
+        });
+        deploy_select(new);
+        cli.text(&["flow", "upgrade", &output, "--min-ready=100ms"]);
+        append(6);
+        let last = expected.as_array().unwrap().last();
+        assert_eq!(json!(wait_values(&cli, &output, |results| results.last() == last)), *expected, "{new}");
+    }
+}
+
+#[test]
 fn visits_example_counts_the_logs_of_all_workers_for_each_minute() {
     if !is_built() {
         return;
@@ -245,16 +294,15 @@ fn visits_example_counts_the_logs_of_all_workers_for_each_minute() {
     cluster.run_app("visits", &["--on=partitions:visits"]);
     let log = tempfile::NamedTempFile::new().unwrap();
     log.as_file().set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
-    let write =
-        |second: u64, path| writeln!(&log, "{}", json!({"time": 1_800_000_000 + second, "path": path})).unwrap();
-    [(1, "/p/17"), (2, "/p/99"), (59, "/p/17")].into_iter().for_each(|(second, path)| write(second, path));
+    let write = |second: &str, path| writeln!(&log, r#"{{"time": 18000000{second}, "path": "{path}"}}"#).unwrap();
+    [("01", "/p/17"), ("02", "/p/99"), ("59.5", "/p/17")].into_iter().for_each(|(second, path)| write(second, path));
     cli.text(&["flow", "start", "visits/collect", "--name=collect", &format!("--arg=log={}", log.path().display())]);
     wait_for("both logs", || {
         let topic = cli.get("/v1/topics/visits")?;
         let ends = topic["offsets"].as_array().unwrap().iter().map(|partition| partition["end"].as_u64().unwrap());
         if ends.sum::<u64>() == 6 { Ok(()) } else { Err(topic.to_string()) }
     });
-    [(60, "/p/17"), (61, "/p/99")].into_iter().for_each(|(second, path)| write(second, path));
+    [("60", "/p/17"), ("61", "/p/99")].into_iter().for_each(|(second, path)| write(second, path));
     let mut counts = wait_values(&cli, "counts", |counts| counts.len() == 2);
     counts.sort_by_key(|count| count["visits"].as_u64());
     let minute = 1_800_000_000_000_000_000_u64;

@@ -328,7 +328,7 @@ impl Hub {
                 if let Some(outputs) = &outputs {
                     let is_request = connector.emits_replies && !connector.out.links.is_empty();
                     // Only a reply can help to rebuild a window.
-                    if !is_request && event.watchers.trace.is_some_and(|trace| trace.is_repeat) {
+                    if !is_request && event.watchers.trace.is_some_and(|trace| outputs.has_sent(&trace)) {
                         return;
                     }
                     outputs.track(self, &mut event.watchers, is_request);

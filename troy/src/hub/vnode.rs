@@ -2,12 +2,12 @@
 
 use super::health::Work;
 use super::{Activity, BusyGuard, Context, Hub};
-use crate::event::{VnodeId, Watchers};
+use crate::event::{Trace, VnodeId, Watchers};
 use crate::operators::{DrainMode, Mark, Recoverable, Recovery};
 use crate::pipeline::Pipeline;
 use longshore_api::topics::NewRecord;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
@@ -36,6 +36,10 @@ pub(crate) struct Outputs {
     deliveries: RefCell<Weak<Flight>>,
     /// Whether an event has left, or a window may have closed, since the last checkpoint.
     pub(crate) has_changed: Cell<bool>,
+    /// Whether an event has reached a sink without passing a window or a batch.
+    pub(crate) has_plain_output: Cell<bool>,
+    /// If an update has removed the windows: the time of the oldest record that they held.
+    unsent_since_ns: Cell<Option<u64>>,
     /// If set, the sinks of topics leave their records here, for the next checkpoint.
     pub(crate) results: RefCell<Option<Results>>,
 }
@@ -84,6 +88,12 @@ impl Drop for Flight {
 }
 
 impl Outputs {
+    /// Notes that an event has reached a sink. Returns whether the sink has had it before the last checkpoint.
+    pub(super) fn has_sent(&self, trace: &Trace) -> bool {
+        self.has_plain_output.update(|has_plain_output| has_plain_output || !trace.is_result);
+        trace.is_repeat && (trace.is_result || self.unsent_since_ns.get().is_none_or(|since| trace.time_ns < since))
+    }
+
     /// Counts an event as under way until its watchers are dropped.
     pub(super) fn track(&self, hub: &Hub, watchers: &mut Watchers, is_request: bool) {
         let mut current = if is_request { &self.requests } else { &self.deliveries }.borrow_mut();
@@ -178,22 +188,34 @@ impl<'a> Vnode<'a> {
         marks
     }
 
-    pub(crate) fn start_replay(&self, mut orphans: BTreeMap<String, Mark>) {
+    /// Returns the operators of the checkpoint whose records may count twice, because an update has removed them.
+    /// `has_plain_output` is that of [`Outputs`] at the checkpoint.
+    pub(crate) fn start_replay(&self, mut orphans: BTreeMap<String, Mark>, has_plain_output: bool) -> Vec<String> {
         let mut own = BTreeMap::new();
         self.each_operator(|name, _| own.extend(orphans.remove_entry(&name)));
-        // An update may have renamed an operator, so a new one takes the events of those like it that are gone.
-        let inherit = |kind: String| {
-            let (alike, others): (Vec<_>, Vec<_>) = orphans.values().partition(|mark| mark.kind == kind);
-            if let [only] = alike[..] {
-                return only.clone();
-            }
-            let since_ns = if alike.is_empty() { others } else { alike }.iter().filter_map(|mark| mark.since_ns).min();
-            Mark { kind, since_ns, begins: None }
+        // Whatever is new takes the events of the operators that are gone, preferably of those like it.
+        let (mut has_heir, mut inexact) = (false, BTreeSet::new());
+        let mut merge = |marks: &[(&String, &Mark)]| {
+            let open = marks.iter().filter(|(_, mark)| mark.since_ns.is_some());
+            inexact.extend(open.clone().filter(|(_, mark)| mark.begins.is_some()).map(|(name, _)| (*name).clone()));
+            open.filter_map(|(_, mark)| mark.since_ns).min()
         };
         self.each_operator(|name, operator| {
-            let mark = own.remove(&name).unwrap_or_else(|| inherit(operator.kind()));
+            let mark = own.remove(&name).unwrap_or_else(|| {
+                has_heir = true;
+                let kind = operator.kind();
+                let (alike, others): (Vec<_>, Vec<_>) = orphans.iter().partition(|(_, mark)| mark.kind == kind);
+                match &(if alike.is_empty() { others } else { alike })[..] {
+                    [(_, only)] => (*only).clone(),
+                    marks => Mark { kind, since_ns: merge(marks), begins: None },
+                }
+            });
             operator.recovery().start_replay(mark);
         });
+        if !has_heir && !has_plain_output {
+            self.outputs.unsent_since_ns.set(merge(&Vec::from_iter(&orphans)));
+        }
+        Vec::from_iter(inexact)
     }
 
     /// Ends a replay at the time of its checkpoint. Returns the operators that have not got their events back. Cancel

@@ -49,6 +49,8 @@ pub(super) struct Committer<'a, 'hub> {
     overdrawn_bytes: Cell<usize>,
     advanced_at: Cell<Option<Instant>>,
     has_failed: Cell<bool>,
+    /// Tasks that share all partitions overtake each other all the time, so only the first time is logged.
+    was_overtaken: Cell<bool>,
 }
 
 /// One cursor's share of a commit.
@@ -71,6 +73,7 @@ impl<'a, 'hub> Committer<'a, 'hub> {
             overdrawn_bytes: Cell::new(0),
             advanced_at: Cell::new(None),
             has_failed: Cell::new(false),
+            was_overtaken: Cell::new(false),
         }
     }
 
@@ -276,9 +279,9 @@ impl<'a, 'hub> Committer<'a, 'hub> {
                 cursor.partitions.iter().any(|it| it.checkpoint_id.get() != checkpoint_id(&group, it.number));
             self.is_exclusive && is_changed && self.partitions.holds(cursor) && !self.partitions.sync.is_reopening.get()
         });
-        if !overtaken.is_empty() && !self.has_failed.replace(true) {
+        if !overtaken.is_empty() && !self.was_overtaken.replace(true) {
             let name = self.partitions.context.connector().name();
-            log_line(format_args!("connector {name}: the group has other offsets now; continuing from them"));
+            log_line(format_args!("connector {name}: another consumer of the group was first; continuing after it"));
         }
         overtaken.iter().for_each(|cursor| self.partitions.restart(cursor.number()));
         !overtaken.is_empty()

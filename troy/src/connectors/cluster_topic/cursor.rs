@@ -1,6 +1,7 @@
 //! The progress through partitions that are processed together: one that was assigned to the task, or else all.
 
 use crate::hub::{Context, Ledger, Vnode};
+use crate::log::log_line;
 use crate::operators::Mark;
 use longshore_api::topics::{ConsumerGroup, GroupOffset};
 use serde::{Deserialize, Serialize};
@@ -65,6 +66,7 @@ struct State {
     read: BTreeMap<u32, u64>,
     time_ns: u64,
     marks: BTreeMap<String, Mark>,
+    has_plain_output: bool,
 }
 
 impl<'a> Cursor<'a> {
@@ -93,7 +95,14 @@ impl<'a> Cursor<'a> {
                 .iter_mut()
                 .filter(|(name, _)| diverged.contains(*name))
                 .for_each(|(_, mark)| mark.begins = None);
-            vnode.start_replay(std::mem::take(&mut state.marks));
+            let gone = vnode.start_replay(std::mem::take(&mut state.marks), state.has_plain_output).join("`, `");
+            if !gone.is_empty() {
+                let (name, number) = (source.connector().name(), stored[0].partition);
+                log_line(format_args!(
+                    "warning: connector {name}: the flow no longer has `{gone}`, so some records of partition {number} \
+                     may count twice"
+                ));
+            }
         }
         Self {
             context,
@@ -186,6 +195,7 @@ impl<'a> Cursor<'a> {
             read: self.partitions.iter().map(|partition| (partition.number, partition.next_offset.get())).collect(),
             time_ns: vnode.now_ns(),
             marks: vnode.marks(position.time_ns),
+            has_plain_output: vnode.outputs.has_plain_output.get(),
         };
         (position, serde_json::to_string(&state).expect("all keys are strings or numbers"))
     }

@@ -208,7 +208,7 @@ impl<'a, 'hub> Reader<'a, 'hub> {
             return self.partitions.context.log_error(&error);
         }
         log_line(format_args!(
-            "warning: connector {}: the records of partition {} now fall into other groups of `{}`, so some of them \
+            "warning: connector {}: the records of partition {} now fall into other groups or windows of `{}`, so some of them \
              may count twice",
             self.partitions.context.connector().name(),
             cursor.number(),
@@ -266,10 +266,9 @@ impl<'a, 'hub> Reader<'a, 'hub> {
             context
                 .log_error(&anyhow!("{description} resumes at offset {to}: the cluster was restored from a snapshot"));
         } else {
-            context.count_unread(
-                to.saturating_sub(*from),
-                &anyhow!("retention removed unread records from {description}"),
-            );
+            let cause = if *reason == GapReason::Damage { "damage to the control nodes' disks" } else { "retention" };
+            context
+                .count_unread(to.saturating_sub(*from), &anyhow!("{cause} removed unread records from {description}"));
         }
         if let Some((_, cursor, index)) = self.outlets.get(partition) {
             cursor.has_gap.update(|has_gap| has_gap || *reason != GapReason::Restore);

@@ -9,6 +9,7 @@ use crate::operators::{DrainMode, EmittedEvents, Operator, TICK_INTERVAL_NS};
 use crate::prelude::*;
 use crate::troy::{error_at, warn};
 use indexmap::IndexMap;
+use std::collections::HashSet;
 use tremor_common::time::nanotime;
 use tremor_script::Result;
 use tremor_value::utils::sorted_serialize;
@@ -25,13 +26,16 @@ pub(super) struct GroupedSelect {
     age_checked: Span,
     /// Only in a vnode.
     recovery: Option<Recovery>,
+    /// The open groups of the checkpoint that a replay has begun. An update can make them close early, and their
+    /// further events are then still due.
+    resumed: HashSet<GroupKey>,
     /// The time of the last tick.
     now_ns: u64,
     /// Whether an event has come after the tick that closed its window, so that groups may be in different windows.
     has_straggler: bool,
 }
 
-#[derive(PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 struct GroupKey {
     /// The `group by` values as JSON.
     values: String,
@@ -41,8 +45,16 @@ struct GroupKey {
 
 impl GroupedSelect {
     pub(super) fn new(statement: Statement) -> Self {
-        let groups = IndexMap::new();
-        Self { statement, groups, age_checked: Span::default(), recovery: None, now_ns: 0, has_straggler: false }
+        let (groups, resumed) = Default::default();
+        Self {
+            statement,
+            groups,
+            resumed,
+            age_checked: Span::default(),
+            recovery: None,
+            now_ns: 0,
+            has_straggler: false,
+        }
     }
 
     /// Adds an event to one of its groups, and emits the results of the windows that close.
@@ -62,7 +74,13 @@ impl GroupedSelect {
         let admission = match (&mut self.recovery, trace.zip(id)) {
             (Some(recovery), Some((trace, id))) => {
                 self.has_straggler |= trace.time_ns < self.now_ns;
-                recovery.admit(&trace, id, index.map(|index| self.groups[index].is_repeat))
+                let is_resumed = || recovery.is_replaying() && self.resumed.contains(&key);
+                let group = index.map(|index| self.groups[index].is_repeat).or_else(|| is_resumed().then_some(false));
+                let admission = recovery.admit(&trace, id, group);
+                if recovery.is_replaying() && admission == (Admission::Begin { is_repeat: false }) {
+                    self.resumed.insert(key.clone());
+                }
+                admission
             }
             _ => Admission::Join,
         };
@@ -189,7 +207,10 @@ impl Operator for GroupedSelect {
         let now = if self.recovery.is_some() { self.now_ns } else { nanotime() };
         match mode {
             DrainMode::Flush => return self.sweep(now, out, |step, group| step.flush(group)),
-            DrainMode::Repeats => return self.sweep(now, out, |step, group| Ok(group.is_repeat && step.flush(group)?)),
+            DrainMode::Repeats => {
+                self.resumed = HashSet::new();
+                return self.sweep(now, out, |step, group| Ok(group.is_repeat && step.flush(group)?));
+            }
             DrainMode::Replay => return Ok(()),
             DrainMode::Discard => {}
         }
