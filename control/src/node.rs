@@ -13,9 +13,11 @@ mod components;
 mod leave;
 mod restored;
 mod retirement;
+mod sockets;
 
-use self::components::{CoreComponents, Sockets, peer_session_options};
+use self::components::{CoreComponents, peer_session_options};
 use self::restored::RestoredNode;
+use self::sockets::Sockets;
 use crate::api::ApiError;
 use crate::consensus::{CompactionLimits, Group, GroupError, GroupOptions};
 use crate::lifecycle::{Lifecycle, StopReason};

@@ -68,6 +68,18 @@ pub(crate) async fn save(remote: &Remote, file: &Path, no_archives: bool) -> any
         Some(dir) => archives::save(&remote.api, dir, &needed).await,
         None => (needed.clone(), Ok(())),
     };
+    // The previous backup may have the only intact copy of those records.
+    if let Some(path) = out.regular_path().filter(|_| summary.damaged_segments > 0)
+        && let kept = path.with_added_extension("before-damage")
+        && path.exists()
+        && !kept.exists()
+    {
+        std::fs::rename(path, &kept).with_context(|| format!("cannot create {}", kept.display()))?;
+        output::message(&format!(
+            "the cluster has lost records, so the previous snapshot is kept as {}",
+            kept.display()
+        ));
+    }
     out.commit(0o600)?;
     if let Some(dir) = dir {
         dir.retain(&needed).with_context(|| format!("cannot remove old archives from {}", dir.0.display()))?;

@@ -7,7 +7,7 @@
 //!                             too few have space ─▶ reject writes as `no_space`, and name the nodes
 //! ```
 //!
-//! Records are rejected earlier, by the node that receives them, so that they leave room for all other writes.
+//! Records are rejected earlier, so that they leave room for all other writes.
 //!
 //! If all disks are full, the leader stays in place so that linearizable reads keep working. It also commits the
 //! commands that free space.
@@ -39,17 +39,14 @@ pub(super) fn space_priority(entry: &[u8]) -> SpacePriority {
 /// # Errors
 /// The failure that blocks writes, unless that is a lack of space and the entry only frees space.
 pub(super) fn admit_as_leader(engine: &Engine, entry: &[u8]) -> Result<(), Failure> {
-    let Err(failure) = engine.write_block.check() else { return Ok(()) };
+    let Err(failure) = engine.write_block.check() else {
+        let failure = engine.record_block.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        return failure.filter(|_| space_priority(entry) == SpacePriority::Records).map_or(Ok(()), Err);
+    };
     // The log's last segment is left to votes and to the operator.
     let has_spare_segment = engine.log.space_error().borrow().is_none();
     let required = if has_spare_segment { SpacePriority::Automatic } else { SpacePriority::Operator };
     if failure.code == Code::NoSpace && space_priority(entry) >= required { Ok(()) } else { Err(failure) }
-}
-
-/// # Errors
-/// `NoSpace` if the disks of too many voters have no room for records.
-pub(super) fn admit_records(engine: &Engine) -> Result<(), Failure> {
-    engine.record_block.lock().unwrap_or_else(PoisonError::into_inner).clone().map_or(Ok(()), Err)
 }
 
 /// Checks the disks periodically, and whenever the local disk's level changes, until the group stops.
@@ -79,7 +76,7 @@ async fn check_disks(group: &Group) {
     let status = group.status();
     let has_room = engine.disk.has_room_for_records();
     let set_record_block = |failure| *engine.record_block.lock().unwrap_or_else(PoisonError::into_inner) = failure;
-    if !is_low && has_room && !status.is_leader {
+    if !is_low && !status.is_leader {
         set_record_block(None);
         engine.raft.runtime_config().elect(true);
         engine.write_block.set(None);

@@ -55,7 +55,7 @@ pub(super) struct Engine {
     pub(super) disk: DiskSpace,
     /// Rejects proposals on the leader while disk space is low.
     pub(super) write_block: WriteBlock,
-    /// The failure with which this node rejects appends, while too many disks have no room for records.
+    /// The failure with which the leader rejects appends, while too many disks have no room for records.
     pub(super) record_block: Mutex<Option<Failure>>,
 }
 

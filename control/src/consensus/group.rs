@@ -176,9 +176,6 @@ impl Group {
             // Boxed to keep the future of every other write small.
             Box::pin(self.wait_for_feature_level(&commands)).await?;
         }
-        if commands.iter().any(|(_, command)| command.appends_records()) {
-            super::disk_guard::admit_records(self.engine())?;
-        }
         let unrecorded = self.attribute_to_caller(&mut commands);
         let expected = commands.len();
         let proposals = encode_proposals(commands);

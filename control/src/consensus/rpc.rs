@@ -95,7 +95,7 @@ impl Group {
         let disk = &self.engine().disk;
         if disk.level() == SpaceLevel::Full {
             let needs_space = |entry: &&Entry| match &entry.payload {
-                Payload::Proposals(proposals) => space_priority(proposals) == SpacePriority::None,
+                Payload::Proposals(proposals) => space_priority(proposals) <= SpacePriority::None,
                 Payload::Blank | Payload::Members(_) => false,
             };
             disk.admit_entries(message.entries.iter().filter(needs_space).map(Entry::size).sum())?;

@@ -1,12 +1,13 @@
-//! Wires up a control node: binds its sockets, creates its components, and spawns its long-running loops.
+//! Wires up a control node: creates its components, and spawns its long-running loops.
 
-use super::{MIN_STOP_TIMEOUT, StartError, leave};
+use super::sockets::{Sockets, serve_api};
+use super::{MIN_STOP_TIMEOUT, leave};
 use crate::api::{self, ApiListener};
 use crate::consensus::{self, Group, GroupError};
 use crate::diagnostics::{DiagnosticsCollector, QuorumWatch};
 use crate::leader::LeaderContext;
 use crate::lifecycle::{LeaveRequest, Lifecycle};
-use crate::options::{ApiListen, Bootstrap, Listen, Timers, default_advertise_uri};
+use crate::options::{Bootstrap, Timers};
 use crate::peers::Peers;
 use crate::problems::Problems;
 use crate::queue::{QueueContext, QueueDispatcher};
@@ -28,16 +29,11 @@ use crate::workers::{
     self, Attacher, FanOut, Logs, Proxies, ProxyOptions, UsageCollector, WorkerHandover, WorkerRequests, WorkerRouter,
 };
 use longshore_discovery::Discovery;
-use longshore_http::RelayedConnection;
 use longshore_storage::DiskSpace;
-use longshore_transport::{
-    Budget, DialOptions, Identity, Listener, ProofThrottle, ServerTls, SessionOptions, StreamBudget,
-    descriptors_for_api,
-};
+use longshore_transport::{Budget, DialOptions, Identity, ProofThrottle, SessionOptions, StreamBudget};
 use longshore_upgrade::Upgrader;
 use longshore_wire::credential::Verifier;
 use longshore_wire::peer::Join;
-use longshore_wire::{ClusterUri, NodeId, Transport};
 use prometheus_client::registry::Registry;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -51,73 +47,6 @@ const MAX_PEER_STREAMS: u32 = 4096;
 const MAX_PEER_REQUESTS: u32 = 16 * 1024;
 /// Memory budget for sessions with other control nodes. It is separate, so that workers and clients cannot exhaust it.
 const PEER_MEMORY_BYTES: usize = 256 * 1024 * 1024;
-
-/// All listening sockets. They are bound before other components start, because a port in use is the most common error.
-pub(super) struct Sockets {
-    /// The listeners for sessions with workers, clients and other control nodes.
-    pub(super) listeners: Vec<Listener>,
-    /// The bound address of each session listener.
-    pub(super) bound_addresses: Vec<(Transport, SocketAddr)>,
-    /// The addresses that this node advertises.
-    pub(super) advertised_addresses: Vec<ClusterUri>,
-    /// The listeners of the HTTP API.
-    pub(super) api: Vec<ApiListener>,
-    /// Takes the connections to the API that workers relay, if they may.
-    api_relay: Option<mpsc::Sender<RelayedConnection>>,
-    /// The certificate, if there is one. All TLS listeners share it.
-    pub(super) tls: Option<ServerTls>,
-    /// The URL scheme of the API's TCP listeners: `http` or `https`.
-    api_scheme: &'static str,
-}
-
-impl Sockets {
-    pub(super) async fn bind(
-        listen: Vec<Listen>,
-        api: &[ApiListen],
-        api_tls: Option<ServerTls>,
-        api_through_workers: bool,
-    ) -> Result<Self, StartError> {
-        let tls = api_tls.clone();
-        let api_scheme = if api_tls.is_some() { "https" } else { "http" };
-        let mut sockets = Self {
-            listeners: vec![],
-            bound_addresses: vec![],
-            advertised_addresses: vec![],
-            api_relay: None,
-            api: vec![],
-            tls,
-            api_scheme,
-        };
-        for Listen { options, advertise } in listen {
-            sockets.tls = sockets.tls.or_else(|| options.tls.clone());
-            let transport = options.transport;
-            let path = options.path.clone();
-            let listener = Listener::bind(options).await?;
-            let local = listener.local_addr();
-            sockets.advertised_addresses.extend(advertise.or_else(|| default_advertise_uri(transport, local, path)));
-            sockets.bound_addresses.push((transport, local));
-            sockets.listeners.push(listener);
-        }
-        for api_listen in api {
-            sockets.api.push(ApiListener::bind(api_listen, api_tls.as_ref()).await?);
-        }
-        if api_through_workers {
-            let (listener, relay) = ApiListener::relayed();
-            sockets.api.push(listener);
-            sockets.api_relay = Some(relay);
-        }
-        Ok(sockets)
-    }
-
-    pub(super) fn api_addresses(&self) -> Vec<ApiListen> {
-        self.api.iter().filter_map(ApiListener::address).collect()
-    }
-
-    /// Creates the dashboard state, with a base URL derived from the API's listeners.
-    fn dashboard(&self, me: NodeId) -> api::Dashboard {
-        api::Dashboard::new(me, self.api_scheme, &self.api_addresses(), &self.advertised_addresses)
-    }
-}
 
 /// Returns the options for sessions with other control nodes, which have higher limits.
 pub(super) fn peer_session_options(session: &SessionOptions) -> SessionOptions {
@@ -481,19 +410,6 @@ impl CoreComponents {
         lifecycle.spawn("members file", members_file_loop);
         lifecycle
             .spawn("snapshots", schedule.run(self.group.clone(), self.blobs.clone(), history.clone(), keys.clone()));
-    }
-}
-
-fn serve_api(lifecycle: &Lifecycle, listeners: Vec<ApiListener>, context: api::Context) {
-    let context = Arc::new(context);
-    // The TCP listeners share the API's file descriptors, so that enough are left for the node itself. The Unix socket
-    // is not counted, because only the node's own user can open it.
-    let tcp_listeners =
-        listeners.iter().filter(|listener| matches!(listener.address(), Some(ApiListen::Tcp(_)))).count();
-    let connections = descriptors_for_api() / tcp_listeners.max(1);
-    for listener in listeners {
-        let router = api::router(Arc::clone(&context), listener.auth_mode());
-        lifecycle.spawn_graceful("API", listener.serve(router, connections, lifecycle.stop_token().clone()));
     }
 }
 

@@ -10,6 +10,7 @@ use longshore_storage::TopicFiles;
 use longshore_transport::{Stream, stream_failure};
 use longshore_wire::{Code, Failure, NodeId, class, encode};
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -86,6 +87,7 @@ impl History {
         let Some(own) = self.on_files(move |files| (!files.check(&own)).then(|| files.load(&own))).await? else {
             return Ok(());
         };
+        let own = own.map_err(|error| Failure::new(Code::Unavailable, error.to_string()))?;
         let path = self.files().path(segment.id);
         if !own.is_empty() && !self.files().is_lost(segment) {
             tracing::warn!(file = %path.display(), "a file of records is damaged; asking the other control nodes for it");
@@ -163,17 +165,20 @@ impl History {
     pub(crate) async fn serve(&self, mut stream: Stream, id: SegmentId) {
         let state = self.group.state();
         let is_known = id.number < state.topics().next_segment();
+        // Finding a segment takes as long as the number of newer ones, so only those without a file are looked up.
         let load = move |files: &TopicFiles| {
-            let segment = state.topics().segments(id.number).find(|(_, segment)| segment.id == id);
-            segment.map(|(_, segment)| files.load(segment)).filter(|file| !file.is_empty())
+            let stored = files.load_stored(id)?;
+            let segment = || state.topics().segments(id.number).find(|(_, segment)| segment.id == id);
+            stored.is_empty().then(segment).flatten().map_or(Ok(stored), |(_, segment)| files.load(segment))
         };
-        match self.on_files(load).await {
-            Ok(Some(file)) => {
+        match self.on_files(load).await.unwrap_or_else(|failure| Err(io::Error::other(failure))) {
+            Ok(file) if !file.is_empty() => {
                 let send = async { stream.write_all(&file).await.and(stream.shutdown().await) };
                 let _ = timeout(TRANSFER_TIMEOUT, send).await;
             }
-            Ok(None) if is_known => stream.reset(Failure::new(Code::NotFound, "it does not have them")),
-            Ok(None) | Err(_) => stream.reset(Failure::new(Code::Unavailable, "it is catching up")),
+            Ok(_) if is_known => stream.reset(Failure::new(Code::NotFound, "it does not have them")),
+            Ok(_) => stream.reset(Failure::new(Code::Unavailable, "it is catching up")),
+            Err(error) => stream.reset(Failure::new(Code::Unavailable, error.to_string())),
         }
     }
 
@@ -202,7 +207,8 @@ impl History {
         loop {
             sleep(SWEEP_INTERVAL).await;
             let retries_lost = retried_at.elapsed() >= LOST_RETRY_INTERVAL;
-            let needed = self.segments(|it| self.files().needs(it) || (retries_lost && self.files().is_lost(it)));
+            let is_needed = |it: &Segment| self.files().needs(it) || (retries_lost && self.files().is_lost(it));
+            let needed = self.segments(self.files().complete_below(), is_needed);
             let fetches = stream::iter(needed).map(|segment| async move { self.mend(&segment).await });
             // One place stays free for a reader.
             let mut fetches = fetches.buffer_unordered(MAX_FETCHES - 1);
@@ -223,7 +229,7 @@ impl History {
         loop {
             sleep(pause).await;
             let started = Instant::now();
-            for segment in self.segments(|segment| segment.unwritten().is_none() && !self.files().needs(segment)) {
+            for segment in self.segments(0, |segment| segment.unwritten().is_none() && !self.files().needs(segment)) {
                 sleep(Duration::from_secs_f64(segment.size as f64 / CHECK_BYTES_PER_SECOND)).await;
                 // The fetch loop mends what this finds.
                 let _ = self.on_files(move |files| files.check(&segment)).await;
@@ -232,11 +238,11 @@ impl History {
         }
     }
 
-    fn segments(&self, is_wanted: impl Fn(&Segment) -> bool) -> Vec<Segment> {
+    fn segments(&self, from: u64, is_wanted: impl Fn(&Segment) -> bool) -> Vec<Segment> {
         self.group
             .state()
             .topics()
-            .segments(0)
+            .segments(from)
             .map(|(_, segment)| segment)
             .filter(|it| is_wanted(it))
             .cloned()

@@ -52,12 +52,12 @@ pub(crate) async fn download(
     longshore_spawn::spawn_blocking(move || {
         let _held = (permit, pin);
         let mut load = |segment: &Segment| {
-            let file = history.files().load(segment);
+            let file = history.files().load(segment)?;
             if segment.is_intact(&file) || history.files().is_lost(segment) {
                 return Ok(Some(file));
             }
             runtime.block_on(history.mend(segment)).map_err(io::Error::other)?;
-            Ok(Some(history.files().load(segment)))
+            history.files().load(segment).map(Some)
         };
         let mut out =
             BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter { sender: sender.clone(), runtime: runtime.clone() });

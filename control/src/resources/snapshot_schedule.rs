@@ -1,8 +1,9 @@
 //! Saves a snapshot and its archives to a directory at a fixed interval, and retains the newest ones.
 //!
 //! The last good snapshot is removed only after the new one is complete and synced. On the node's own disk, snapshots
-//! share their archives and the files of topics with its store, and leave the room that writes need. Each failure is logged as an error, and `/v1/cluster` shows it until the next success. Only files whose
-//! names match this schedule's pattern are removed.
+//! share their archives and the files of topics with its store, and leave the room that writes need. Each failure is
+//! logged as an error, and `/v1/cluster` shows it until the next success. Only files whose names match this schedule's
+//! pattern are removed.
 
 use super::blobs::Blobs;
 use super::history::History;
@@ -13,7 +14,7 @@ use crate::secret_keys::SecretKeys;
 use longshore_api::snapshots::SnapshotSchedule;
 use longshore_archive::ArchiveDir;
 use longshore_state::{SegmentFiles as _, State};
-use longshore_storage::{TopicFiles, durable, saved_snapshot};
+use longshore_storage::{DiskSpace, TopicFiles, durable, saved_snapshot};
 use std::collections::HashMap;
 use std::fs;
 use std::future::pending;
@@ -29,6 +30,10 @@ const FILE_SUFFIX: &str = ".snap";
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long a snapshot waits for archives that this node lacks, unless the schedule's interval is shorter.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the disk is checked for room that snapshots take from records.
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Each snapshot checks one in this many of the files that it takes over from the previous one.
+const CHECKED_SHARE: u64 = 16;
 
 /// This node's snapshot schedule and its last result. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -87,7 +92,7 @@ impl Schedule {
         };
         self.record_result(newest);
         loop {
-            sleep(self.time_until_due(&config)).await;
+            drop(timeout(self.time_until_due(&config), self.yield_to_records(&config, blobs.disk())).await);
             let result = self.save(&group, &config, blobs.clone(), &history, &keys).await;
             self.record_result(result.map(Some));
             if self.0.last_result.lock().unwrap_or_else(PoisonError::into_inner).incomplete.is_some() {
@@ -96,6 +101,30 @@ impl Schedule {
                 for digest in archives.into_keys() {
                     blobs.verify(digest).await;
                 }
+            }
+        }
+    }
+
+    /// Removes old snapshots whenever they keep dropped records on a disk that needs the room. Returns if the newest must
+    /// be replaced for that.
+    async fn yield_to_records(&self, config: &SnapshotOptions, disk: &DiskSpace) {
+        loop {
+            sleep(ROOM_CHECK_INTERVAL).await;
+            // The first goal lets appends go on without a pause.
+            let goals = [2, 1].map(|factor| disk.shortfall(&config.dir, factor * disk.record_reserve()));
+            let (this, config) = (self.clone(), config.clone());
+            let needs_newest = longshore_spawn::spawn_blocking(move || {
+                let snapshots = this.list_snapshots(&config.dir)?;
+                let files = |file: &Path| files_in(TopicFiles::of_snapshot(file).dir());
+                let count = goals.iter().find_map(|bytes| count_to_free(&snapshots, *bytes, files)).unwrap_or(0);
+                if (1..snapshots.len()).contains(&count) {
+                    let displaced = displace(&snapshots[..count], snapshots.len() - count, config.keep)?;
+                    this.0.last_result.lock().unwrap_or_else(PoisonError::into_inner).incomplete = displaced;
+                }
+                io::Result::Ok(count > 0 && count == snapshots.len())
+            });
+            if matches!(needs_newest.await, Ok(Ok(true))) {
+                return;
             }
         }
     }
@@ -157,7 +186,9 @@ impl Schedule {
             let name = format!("{}-{:014}-{index}{FILE_SUFFIX}", this.0.cluster, now_ms());
             let with_dir_context =
                 |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", config.dir.display()));
-            fs::create_dir_all(&config.dir).map_err(with_dir_context)?;
+            fs::create_dir_all(&config.dir)
+                .and_then(|()| this.remove_unfinished(&config.dir))
+                .map_err(with_dir_context)?;
             let file = config.dir.join(&name);
             let previous = this.newest_snapshot(&config.dir).ok();
             let shortfall = |bytes| blobs.disk().shortfall(&config.dir, bytes);
@@ -193,30 +224,21 @@ impl Schedule {
     /// so if fewer than `keep` remain.
     fn make_room(&self, config: &SnapshotOptions, bytes: u64) -> io::Result<Option<String>> {
         let snapshots = self.list_snapshots(&config.dir)?;
-        let (mut count, mut freed, mut links) = (0, 0, HashMap::<u64, u64>::new());
-        while freed < bytes {
-            let [oldest, _, ..] = &snapshots[count..] else { return Err(no_room()) };
-            let dirs = [ArchiveDir::for_snapshot(oldest).0, TopicFiles::of_snapshot(oldest).dir().to_owned()];
-            for file in dirs
-                .iter()
-                .flat_map(fs::read_dir)
-                .flatten()
-                .flatten()
-                .map(|entry| entry.metadata())
-                .chain([oldest.metadata()])
-                .flatten()
-            {
-                let removed_links = links.entry(file.ino()).or_default();
-                *removed_links += 1;
-                freed += if *removed_links == file.nlink() { file.len() } else { 0 };
-            }
-            count += 1;
-        }
-        snapshots[..count].iter().try_for_each(|file| remove_snapshot(file))?;
-        let (kept, keep) = (snapshots.len() - count + 1, config.keep);
-        let is_short = count > 0 && kept < keep;
-        Ok(is_short
-            .then(|| format!("the snapshot was saved, but the disk has room for only {kept} of {keep} snapshots")))
+        let files = |file: &Path| {
+            let archives = files_in(&ArchiveDir::for_snapshot(file).0);
+            [files_in(TopicFiles::of_snapshot(file).dir()), archives, vec![file.to_owned()]].concat()
+        };
+        let count = count_to_free(&snapshots[..snapshots.len().saturating_sub(1)], bytes, files).ok_or_else(no_room)?;
+        displace(&snapshots[..count], snapshots.len() - count + 1, config.keep)
+    }
+
+    /// Removes the records of snapshots that were interrupted.
+    fn remove_unfinished(&self, dir: &Path) -> io::Result<()> {
+        let is_unfinished = |path: &&PathBuf| {
+            let file = path.with_extension("");
+            TopicFiles::of_snapshot(&file).dir() == *path && self.parse_timestamp(&file).is_some() && !file.exists()
+        };
+        files_in(dir).iter().filter(is_unfinished).try_for_each(|path| durable::remove_dir_all(path))
     }
 
     fn newest_snapshot(&self, dir: &Path) -> io::Result<PathBuf> {
@@ -248,6 +270,31 @@ impl Schedule {
     }
 }
 
+fn files_in(dir: &Path) -> Vec<PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+/// How many of the first snapshots must go, so that their `files` free `bytes`. `None` if all are not enough.
+fn count_to_free(snapshots: &[PathBuf], bytes: u64, files: impl Fn(&Path) -> Vec<PathBuf>) -> Option<usize> {
+    let (mut count, mut freed, mut links) = (0, 0, HashMap::<u64, u64>::new());
+    while freed < bytes {
+        for file in files(snapshots.get(count)?).iter().flat_map(fs::metadata) {
+            let removed_links = links.entry(file.ino()).or_default();
+            *removed_links += 1;
+            freed += if *removed_links == file.nlink() { file.len() } else { 0 };
+        }
+        count += 1;
+    }
+    Some(count)
+}
+
+/// Removes snapshots for lack of room, and says so if the `kept` ones are fewer than `keep`.
+fn displace(snapshots: &[PathBuf], kept: usize, keep: usize) -> io::Result<Option<String>> {
+    snapshots.iter().try_for_each(|file| remove_snapshot(file))?;
+    let is_short = !snapshots.is_empty() && kept < keep;
+    Ok(is_short.then(|| format!("the snapshot was saved, but the disk has room for only {kept} of {keep} snapshots")))
+}
+
 fn remove_snapshot(file: &Path) -> io::Result<()> {
     durable::remove_dir_all(TopicFiles::of_snapshot(file).dir())?;
     ArchiveDir::for_snapshot(file).retain(&[]).and_then(|()| fs::remove_file(file))
@@ -262,13 +309,14 @@ fn save_segments(
     target: &TopicFiles,
     shortfall: &dyn Fn(u64) -> u64,
 ) -> io::Result<()> {
-    for (_, segment) in state.topics().segments(0) {
+    for (turn, (_, segment)) in (now_ms()..).zip(state.topics().segments(0)) {
         // A file from before a crash may have the name of a segment that is not written yet.
         let own_file = (segment.unwritten().is_none() && !own.is_lost(segment)).then_some(own);
-        if own_file.into_iter().chain(&previous).any(|source| target.link(source, segment.id).is_ok()) {
+        let previous = previous.iter().filter(|it| !turn.is_multiple_of(CHECKED_SHARE) || it.check(segment));
+        if own_file.into_iter().chain(previous).any(|source| target.link(source, segment.id).is_ok()) {
             continue;
         }
-        let file = own.load(segment);
+        let file = own.load(segment)?;
         if !segment.is_intact(&file) && !own.is_lost(segment) {
             // The node fetches it again, in time for the next attempt.
             own.check(segment);

@@ -39,8 +39,8 @@ pub enum SnapshotError {
     /// An IO error.
     #[error("the snapshot cannot be read: {0}")]
     Read(io::Error),
-    /// The file of a segment cannot be stored.
-    #[error("the records of its topics cannot be stored: {0}")]
+    /// The file of a segment cannot be read or stored.
+    #[error("the records of its topics cannot be copied: {0}")]
     Store(io::Error),
     /// The stream ends before the trailer. `block` is the number of the block that was being read.
     #[error("the snapshot is truncated in block {block}; use another copy")]

@@ -114,8 +114,12 @@ impl DiskSpace {
 
     /// Whether the disk has room for more records. They must leave some to keys, rollouts and the log.
     pub fn has_room_for_records(&self) -> bool {
-        let reserve = self.free_and_total_bytes().map_or(0, |(_, total)| MAX_RECORD_RESERVE_BYTES.min(total / 20));
-        self.0.threshold_bytes == 0 || self.fits(self.0.threshold_bytes.saturating_add(reserve))
+        self.0.threshold_bytes == 0 || self.fits(self.0.threshold_bytes.saturating_add(self.record_reserve()))
+    }
+
+    /// What records leave free, beyond what housekeeping does.
+    pub fn record_reserve(&self) -> u64 {
+        self.free_and_total_bytes().map_or(0, |(_, total)| MAX_RECORD_RESERVE_BYTES.min(total / 20))
     }
 
     /// The size of the largest new upload, which must leave as much free above the threshold as it takes.

@@ -217,8 +217,10 @@ pub fn verify(path: &Path) -> Result<Summary, SavedSnapshotError> {
 /// See [`SavedSnapshotError`]. A non-empty directory is left untouched. Call [`verify`] first, to leave a missing one
 /// untouched too.
 pub async fn restore(path: &Path, data_dir: &Path) -> Result<(Summary, NewGroup), SavedSnapshotError> {
-    // A new file system has this entry, and its mount point cannot be moved aside.
-    let is_used = |entry: io::Result<fs::DirEntry>| !entry.is_ok_and(|entry| entry.file_name() == "lost+found");
+    // A new file system has `lost+found`, and its mount point cannot be moved aside. A failed restore leaves the lock.
+    let is_used = |entry: io::Result<fs::DirEntry>| {
+        !entry.is_ok_and(|entry| entry.file_name() == "lost+found" || entry.file_name() == crate::layout::LOCK_FILE)
+    };
     match fs::read_dir(data_dir).map(|mut entries| entries.any(is_used)) {
         Ok(true) => return Err(SavedSnapshotError::DirNotEmpty { path: data_dir.to_owned() }),
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
@@ -241,7 +243,7 @@ fn load(path: &Path, target: Option<&TopicFiles>) -> Result<(State, SnapshotMeta
     let beside = TopicFiles::of_snapshot(path.canonicalize().as_deref().unwrap_or(path));
     let mut damaged_segments = 0;
     let mut take = |segment: &Segment, file: &mut Option<Vec<u8>>| {
-        let file = file.take().unwrap_or_else(|| beside.load(segment));
+        let file = file.take().map_or_else(|| beside.load(segment), Ok)?;
         let is_intact = segment.is_intact(&file);
         damaged_segments += usize::from(!is_intact);
         target.filter(|_| !file.is_empty()).map_or(Ok(()), |target| target.write([(segment.id, &*file)]))

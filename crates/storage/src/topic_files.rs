@@ -7,6 +7,7 @@ use crate::durable;
 use longshore_state::{Segment, SegmentFiles, SegmentId, Topics};
 use longshore_util::atomic_file::{self, PRIVATE_MODE};
 use rustix::fs::{Advice, fadvise};
+use rustix::io::Errno;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -40,6 +41,15 @@ struct Known {
     stored: HashMap<SegmentId, (u64, SystemTime)>,
     /// The segments of which no node has an intact copy.
     lost: HashSet<SegmentId>,
+    /// All segments below this number are stored.
+    complete_below: u64,
+}
+
+impl Known {
+    fn forget(&mut self, id: SegmentId) {
+        self.stored.remove(&id);
+        self.complete_below = self.complete_below.min(id.number);
+    }
 }
 
 /// What a node lacks of the topics' segments.
@@ -99,9 +109,14 @@ impl TopicFiles {
         !is_stored && !known.lost.contains(&segment.id)
     }
 
+    /// The number below which no segment is missing or lost, so that frequent checks can skip those.
+    pub fn complete_below(&self) -> u64 {
+        self.known().complete_below
+    }
+
     pub fn shortfall(&self, topics: &Topics) -> Shortfall {
         let mut shortfall = Shortfall::default();
-        for (topic, segment) in topics.segments(0) {
+        for (topic, segment) in topics.segments(self.complete_below()) {
             shortfall.missing += u64::from(self.needs(segment));
             if self.is_lost(segment) && !shortfall.damaged_topics.contains(topic.name()) {
                 shortfall.damaged_topics.insert(topic.name().to_owned());
@@ -110,19 +125,29 @@ impl TopicFiles {
         shortfall
     }
 
-    /// Returns a segment's file without checking it. A file that cannot be read is empty.
-    pub fn load(&self, segment: &Segment) -> Vec<u8> {
-        segment.unwritten().map_or_else(|| fs::read(self.path(segment.id)).unwrap_or_default(), |file| file.to_vec())
+    /// Returns a segment's file without checking it. See [`Self::load_stored`].
+    pub fn load(&self, segment: &Segment) -> io::Result<Vec<u8>> {
+        segment.unwritten().map_or_else(|| self.load_stored(segment.id), |file| Ok(file.to_vec()))
+    }
+
+    /// Reads a file. One that is missing, or that the disk has lost, is empty. Other errors, such as a lack of rights or
+    /// of descriptors, say nothing about the file.
+    pub fn load_stored(&self, id: SegmentId) -> io::Result<Vec<u8>> {
+        fs::read(self.path(id)).or_else(|error| match Errno::from_io_error(&error) {
+            Some(Errno::NOENT | Errno::IO | Errno::BADMSG | Errno::UCLEAN) => Ok(Vec::new()),
+            _ => Err(io::Error::new(error.kind(), format!("{}: {error}", self.path(id).display()))),
+        })
     }
 
     /// Reads a segment's file from the disk, not from the page cache, and records whether it is intact.
     pub fn check(&self, segment: &Segment) -> bool {
         let evict = || File::open(self.path(segment.id)).inspect(|file| _ = fadvise(file, 0, None, Advice::DontNeed));
-        let is_intact =
-            evict().is_ok() && segment.is_intact(&self.load(segment)) && self.record_stored(segment.id).is_ok();
+        let is_intact = evict().is_ok()
+            && self.load(segment).is_ok_and(|file| segment.is_intact(&file))
+            && self.record_stored(segment.id).is_ok();
         drop(evict());
         if !is_intact {
-            self.known().stored.remove(&segment.id);
+            self.known().forget(segment.id);
         }
         is_intact
     }
@@ -168,15 +193,15 @@ impl TopicFiles {
     /// Records that no node has an intact copy, so that readers skip what is damaged.
     pub fn record_lost(&self, id: SegmentId) {
         let mut known = self.known();
-        known.stored.remove(&id);
+        known.forget(id);
         known.lost.insert(id);
     }
 
     /// Removes the files that `topics` no longer need, and notices those that have vanished or changed. Files of later
     /// segments stay, because the state may be replaying its log.
     pub fn sweep(&self, topics: &Topics) -> io::Result<()> {
-        let needed: HashSet<_> = topics.segments(0).map(|(_, segment)| segment.id).collect();
-        let is_obsolete = |id: &SegmentId| id.number < topics.next_segment() && !needed.contains(id);
+        let needed: HashMap<_, _> = topics.segments(0).map(|(_, segment)| (segment.id, segment.size as u64)).collect();
+        let is_obsolete = |id: &SegmentId| id.number < topics.next_segment() && !needed.contains_key(id);
         if Arc::strong_count(&self.0.pins) == 1 {
             for id in self.list()?.iter().filter_map(|name| parse_name(name)).filter(is_obsolete) {
                 fs::remove_file(self.path(id))?;
@@ -186,9 +211,12 @@ impl TopicFiles {
         let stored = self.known().stored.clone();
         for (id, seen) in stored {
             if !self.describe(id).is_ok_and(|now| now == seen) {
-                self.known().stored.remove(&id);
+                self.known().forget(id);
             }
         }
+        let mut known = self.known();
+        let lacking = needed.iter().filter(|(id, size)| known.stored.get(id).is_none_or(|stored| stored.0 != **size));
+        known.complete_below = lacking.map(|(id, _)| id.number).min().unwrap_or_else(|| topics.next_segment());
         Ok(())
     }
 

@@ -81,16 +81,16 @@ fn a_retention_that_drops_records_needs_purge() {
     assert_eq!(cli.json(&words("topic show sales"))["records"], 2);
 }
 
-fn wait_quotas(cli: &Cli, expected_mib: [u64; 2]) {
+fn wait_quotas(cli: &Cli, is_expected: impl Fn([u64; 2]) -> bool) {
     wait_for("the quotas", || {
         let quota = |command| Ok::<_, String>(cli.try_json(&[command, "quota"])?["quota"].as_u64().unwrap() / MIB);
         let quotas = [quota("cluster")?, quota("topic")?];
-        if quotas == expected_mib { Ok(()) } else { Err(format!("{quotas:?}")) }
+        if is_expected(quotas) { Ok(()) } else { Err(format!("{quotas:?}")) }
     });
 }
 
 #[test]
-fn default_quotas_follow_the_memory_of_the_voters() {
+fn default_quotas_follow_the_memory_and_the_disk_of_the_voters() {
     if !has_root() {
         return;
     }
@@ -106,8 +106,11 @@ fn default_quotas_follow_the_memory_of_the_voters() {
         single.control.start(&[]);
     };
     restart_with(1024);
-    wait_quotas(&cli, [224, 224]);
+    // Other tests use the same disk.
+    let disk = rustix::fs::statvfs(meminfo.parent().unwrap()).unwrap();
+    let free_mib = disk.f_bavail * disk.f_frsize / MIB;
+    wait_quotas(&cli, |[keys, topics]| keys == 448 && (free_mib / 4..free_mib).contains(&topics));
     cli.text(&words("topic quota 300MiB"));
     restart_with(2048);
-    wait_quotas(&cli, [480, 300]);
+    wait_quotas(&cli, |quotas| quotas == [960, 300]);
 }

@@ -7,30 +7,31 @@ use crate::harness::small_disk::SmallDisk;
 use longshore_testkit::or_skip;
 
 #[test]
-fn a_topic_that_filled_the_disk_can_be_deleted_and_gives_its_space_back() {
+fn a_topic_that_filled_the_disk_leaves_room_for_keys_and_can_be_deleted_to_give_its_space_back() {
     let mut disk = Err(String::new());
     let mut node = SingleNode::start_with(|dir, _| {
-        disk = SmallDisk::mount(&dir.join("data"), "112m");
+        disk = SmallDisk::mount(&dir.join("data"), "256m");
         "[limits]\ndisk_low_mib = 36\n".to_owned()
     });
     let Some(_disk) = or_skip(disk) else { return };
     let cli = node.cli();
     cli.text(&["topic", "create", "big"]);
-    let quota = cli.run(&["topic", "quota"]);
-    assert!(stderr(&quota).contains("control node 'control-1' has disk space for a quota of"), "{quota:?}");
+    let quota = cli.run(&["topic", "quota", "1GiB"]);
+    assert!(stderr(&quota).contains("MiB of disk space for this quota"), "{quota:?}");
     cli.text(&["topic", "commit", "big", "g", "start"]);
-    cli.text(&["kv", "put", "old", "value"]);
     let append = || call(node.socket(), "POST", "/v1/topics/big/records", &vec![b'x'; 500_000]).unwrap().status;
-    // After 48 MB the log's segments take 79 MiB. The limit keeps the disk from filling up before the node notices.
-    for _ in 0..104 {
-        if append() == 507 {
-            break;
-        }
-    }
-    wait_for("writes to be rejected", || match call(node.socket(), "PUT", "/v1/kv/probe", b"")?.status {
-        507 => Ok(()),
-        status => Err(status.to_string()),
-    });
+    let wait_refusal = |status: &dyn Fn() -> u16| {
+        wait_for("a refusal", || if status() == 507 { Ok(()) } else { Err(String::new()) });
+    };
+    // The pauses of the wait keep the disk from filling up before the node notices.
+    (0..120).for_each(|_| assert_eq!(append(), 200));
+    wait_refusal(&append);
+    cli.text(&["kv", "put", "old", "value"]);
+
+    let data = node.dir.path().join("data");
+    let space = rustix::fs::statvfs(&data).unwrap();
+    std::fs::write(data.join("other"), vec![0; (space.f_bavail * space.f_frsize) as usize - (30 << 20)]).unwrap();
+    wait_refusal(&|| call(node.socket(), "PUT", "/v1/kv/probe", b"").unwrap().status);
 
     cli.text(&["kv", "delete", "old"]);
     cli.text(&["topic", "update", "big", "--keep=consumed"]);

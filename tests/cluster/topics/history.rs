@@ -108,7 +108,7 @@ fn damaged_files_are_mended_from_peers_or_else_are_a_gap_and_retention_removes_t
     cli.text(&["topic", "update", "t", "--keep=45", "--purge"]);
     dirs.iter().for_each(|dir| drop(wait_files(dir, 2)));
     assert!(read(&cli).0.into_keys().eq(RECORDS - 45..RECORDS));
-    cli.text(&["topic", "delete", "t", "--purge"]);
+    cli.text(&["topic", "delete", "t"]);
     dirs.iter().for_each(|dir| drop(wait_files(dir, 0)));
     wait_loss_reported(&cli, false);
 }
@@ -132,7 +132,7 @@ fn backups_cover_the_files_and_a_new_node_votes_only_once_it_has_them() {
     cluster.controls[0].start(&[]);
     let scheduled = wait_for("a scheduled snapshot", || {
         let status = cli.get("/v1/cluster")?;
-        status["snapshots"]["file"].as_str().map(PathBuf::from).ok_or_else(|| status.to_string())
+        status["saved_snapshots"]["file"].as_str().map(PathBuf::from).ok_or_else(|| status.to_string())
     });
     cluster.controls[0].kill();
     fs::write(dir.join("control-1.toml"), &config).unwrap();

@@ -1,6 +1,7 @@
 //! Warns about a quota that a control node cannot hold. docs/reference/limits.md derives the factors.
 
 use crate::api::Api;
+use longshore_wire::level::SAFE_DEFAULTS;
 use longshore_wire::peer::{MEMORY_FACTOR, NodeHealth};
 
 const MIB: u64 = 1024 * 1024;
@@ -13,9 +14,14 @@ const BASE_DISK_BYTES: u64 = 256 * MIB;
 /// respond are not considered.
 pub(crate) async fn check_quotas(api: &Api, keys: u64, topics: u64) -> Option<String> {
     let (reports, state) = (api.group.health_of_all().await, api.group.state());
-    let (node, shortage) = reports.iter().find_map(|(node, health)| {
-        Some((node, shortage(health, keys, topics.saturating_sub(state.topics().usage().0))?))
-    })?;
+    // Until the level rises, records stay in memory, like keys.
+    let (keys, new_records) = if state.level() < SAFE_DEFAULTS {
+        (keys.saturating_add(topics), 0)
+    } else {
+        (keys, topics.saturating_sub(state.topics().usage().0))
+    };
+    let (node, shortage) =
+        reports.iter().find_map(|(node, health)| Some((node, shortage(health, keys, new_records)?)))?;
     Some(format!(
         "control node '{}' {shortage}, so lower the quota or enlarge the node",
         state.nodes().node_name(*node)

@@ -12,6 +12,8 @@ use longshore_wire::kv::{KvRequest, TxnOp};
 /// A command's claim to the last free disk space, from the weakest to the strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SpacePriority {
+    /// The command adds records to a topic. It is rejected first, to leave room for all others.
+    Records,
     /// The command stores data, and is rejected.
     None,
     /// The cluster or a task sends the command by itself, to free space or to let a stop complete. There is no end to
@@ -22,8 +24,7 @@ pub enum SpacePriority {
 }
 
 impl Command {
-    /// Whether the command adds records to a topic. Those are refused first when the disks fill up.
-    pub fn appends_records(&self) -> bool {
+    fn appends_records(&self) -> bool {
         match self {
             Self::Audited { command: write, .. } | Self::Fenced { write, .. } | Self::ByTask { write, .. } => {
                 write.appends_records()
@@ -39,6 +40,7 @@ impl Command {
     /// Whether this command may enter the log although the disks are nearly full.
     pub fn space_priority(&self) -> SpacePriority {
         match self {
+            _ if self.appends_records() => SpacePriority::Records,
             Self::Audited { command, .. } if command.space_priority() > SpacePriority::None => SpacePriority::Operator,
             Self::Planned { request: Some(request), .. } => request.space_priority(),
             Self::Fenced { write, .. } | Self::ByTask { write, .. } => write.space_priority(),
@@ -46,7 +48,6 @@ impl Command {
                 SpacePriority::Automatic
             }
             Self::Topic(TopicCommand::Create { .. }) => SpacePriority::None,
-            Self::Topic(_) if self.appends_records() => SpacePriority::None,
             Self::Queue(QueueCommand::Add { .. } | QueueCommand::Start { .. }) => SpacePriority::None,
             Self::Topic(_)
             // A queued file is freed when its last target ends.

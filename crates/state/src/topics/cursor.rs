@@ -19,12 +19,30 @@ pub(super) struct Cursor<'a> {
     blocks: Option<(SegmentId, Vec<Block>)>,
     /// The number and the size of the records that were skipped because no node has them.
     pub(super) lost: (u64, u64),
+    /// Whether a lost record at the front of a segment appears as an empty one.
+    has_stand_ins: bool,
 }
 
 impl<'a> Cursor<'a> {
     /// Opens a cursor at the first record from `offset` on.
     pub(super) fn new(partition: &'a Partition, files: &'a dyn SegmentFiles, offset: u64) -> Result<Self, Unreadable> {
-        let mut cursor = Self { partition, files, chunk: None, on_disk: None, blocks: None, lost: (0, 0) };
+        Self::open(partition, files, offset, false)
+    }
+
+    /// Opens a cursor for retention. It stops at the front of each lost segment, whose age the state knows, so that
+    /// records which a backup can bring back are not dropped before their time.
+    pub(super) fn oldest(partition: &'a Partition, files: &'a dyn SegmentFiles) -> Result<Self, Unreadable> {
+        Self::open(partition, files, 0, true)
+    }
+
+    fn open(
+        partition: &'a Partition,
+        files: &'a dyn SegmentFiles,
+        offset: u64,
+        has_stand_ins: bool,
+    ) -> Result<Self, Unreadable> {
+        let mut cursor =
+            Self { partition, files, chunk: None, on_disk: None, blocks: None, lost: (0, 0), has_stand_ins };
         cursor.seek(offset)?;
         Ok(cursor)
     }
@@ -63,6 +81,13 @@ impl<'a> Cursor<'a> {
             }
             if !self.files.is_lost(segment) {
                 return Err(Unreadable(segment.clone()));
+            }
+            if self.has_stand_ins && offset == segment.front.offset {
+                let (Front { seq, time_ms, bytes, .. }, mut record) = (segment.front, Vec::new());
+                RecordRef { offset, seq, time_ms, written_ms: None, node: None, key: None, value: &[] }
+                    .encode(&mut record);
+                self.on_disk = Some((segment, (bytes as usize).saturating_sub(record.len())));
+                break Some(Chunk::new(offset, record));
             }
             let (end, bytes) =
                 block.map_or((segment.end, segment.front.bytes), |it| (it.offsets.end, it.range.len() as u64));

@@ -28,6 +28,8 @@ pub struct Trim {
     topic_id: u64,
     keep: Retention,
     cuts: Vec<Cut>,
+    /// The records in memory with a lower `seq` are dropped too, so that the oldest always go first.
+    until_seq: u64,
     /// The size of the dropped records that each worker has appended.
     worker_bytes: BTreeMap<String, u64>,
 }
@@ -106,6 +108,7 @@ impl Topics {
                 // Nobody can tell who has appended the records that were lost.
                 topic.sealed_worker_bytes = Default::default();
             }
+            topic.trim_until(trim.until_seq);
             topic.trim_to_size();
             topic.trim_consumed(trim.cuts.iter().map(|cut| cut.partition));
         })
@@ -143,29 +146,28 @@ impl Topic {
     /// # Errors
     /// If a segment must be fetched first.
     pub fn plan_trim(&self, now_ms: u64, files: &dyn SegmentFiles) -> Result<Option<Trim>, Unreadable> {
-        let cursors = self.partitions.values().map(|partition| Cursor::new(partition, files, 0));
+        let cursors = self.partitions.values().map(|partition| Cursor::oldest(partition, files));
         let mut cursors = cursors.collect::<Result<Vec<_>, _>>()?;
         let consumed = Vec::from_iter((0..self.partitions()).map(|number| self.consumed(number)));
         let mut heap: BinaryHeap<_> =
             (0..).zip(&cursors).map(|(number, it)| Reverse((it.peek().map(|it| it.seq), number))).collect();
-        let (mut records, mut bytes) = (self.records(), self.bytes());
+        let (mut records, mut bytes, mut until_seq) = (self.records(), self.bytes(), 0);
         let (mut ends, mut worker_bytes) = (BTreeMap::new(), BTreeMap::<String, u64>::new());
         while let Some(Reverse((_, number))) = heap.pop().filter(|_| self.bytes() - bytes < MAX_TRIMMED_BYTES) {
-            let (cursor, partition) = (&mut cursors[number], &self.partitions[&(number as u32)]);
+            let cursor = &mut cursors[number];
             let (lost_records, lost_bytes) = std::mem::take(&mut cursor.lost);
             (records, bytes) = (records.saturating_sub(lost_records), bytes.saturating_sub(lost_bytes));
-            if lost_records > 0 {
-                ends.entry(number).or_insert_with(|| partition.start());
-            }
             let Some(record) = cursor.peek() else { continue };
             match self.keep {
                 Retention::Consumed if record.offset >= consumed[number] || cursor.front().is_none() => continue,
                 Retention::Consumed => {}
-                _ if self.is_above_size(records, bytes) || self.is_expired((record.seq, record.time_ms), now_ms) => {}
+                _ if self.is_above_size(records, bytes) || self.is_expired((record.seq, record.time_ms), now_ms) => {
+                    until_seq = record.seq
+                }
                 _ => break,
             }
             (records, bytes) = (records.saturating_sub(1), bytes.saturating_sub(record.size() as u64));
-            // Apply drops the records in memory by itself, once they are the oldest.
+            // Apply can drop the records in memory by itself.
             if cursor.front().is_some() {
                 ends.insert(number, record.offset + 1);
                 if let Some(worker) = record.node {
@@ -181,7 +183,8 @@ impl Topic {
                 front.map_or_else(|| partition.segments().next_back().map_or(end, |last| last.end), |it| it.offset);
             Cut { partition: number as u32, start: partition.start(), end, next, front }
         }));
-        let trim = Trim { topic: self.name().to_owned(), topic_id: self.id, keep: self.keep, cuts, worker_bytes };
+        let trim =
+            Trim { topic: self.name().to_owned(), topic_id: self.id, keep: self.keep, cuts, until_seq, worker_bytes };
         Ok((!trim.cuts.is_empty()).then_some(trim))
     }
 }

@@ -263,6 +263,11 @@ impl Topic {
         while self.exceeds_size() && self.pop() {}
     }
 
+    /// Drops the oldest records in memory, up to this `seq`.
+    pub(super) fn trim_until(&mut self, seq: u64) {
+        while self.oldest.get_min().is_some_and(|(oldest, _)| *oldest < seq) && self.pop() {}
+    }
+
     pub(super) const fn exceeds_size(&self) -> bool {
         self.is_above_size(self.records, self.bytes)
     }

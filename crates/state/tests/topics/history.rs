@@ -164,6 +164,12 @@ fn damage_is_reported_mended_from_partial_copies_or_else_becomes_a_gap() {
         let is_lost = |item: &&Item| matches!(item, Item::Record(it) if it.partition == gap.partition && (gap.from..gap.to).contains(&it.offset));
         assert!(gap.damaged && records.iter().eq(items.iter().filter(|item| !is_lost(item))), "{gap:?}");
     }
+    // One record that is due takes only its own file with it, also if all files are lost.
+    fixture.disk.files.clear();
+    let (keep, segments) = (Retention::Records(fixture.records() - 1), fixture.segments().len());
+    fixture.change(TopicCommand::SetRetention { topic: "t".into(), keep }).unwrap();
+    fixture.trim();
+    assert!(segments > 1 && fixture.segments().len() >= segments - 1, "{segments}");
     fixture.change(TopicCommand::SetRetention { topic: "t".into(), keep: Retention::Records(10) }).unwrap();
     fixture.trim();
     assert_eq!((fixture.records(), fixture.segments().len()), (10, 0));

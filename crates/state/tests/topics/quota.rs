@@ -73,8 +73,8 @@ fn only_commands_that_free_space_pass_a_full_disk() {
         assert_eq!(command.space_priority(), SpacePriority::Automatic, "{command:?}");
         assert_eq!(audited(command).space_priority(), SpacePriority::Operator);
     }
+    assert_eq!(audited(Command::Append(batch(1))).space_priority(), SpacePriority::Records);
     for command in [
-        Command::Append(batch(1)),
         Command::Kv(KvRequest::put("k", "v")),
         Command::Topic(TopicCommand::Create { topic: topic(), partitions: None, keep: None }),
         Command::RevokeLease { lease: 1, renewals: Some(3) },
