@@ -16,10 +16,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
-/// The size of the outer file system, which holds the image of the inner one.
-const OUTER_SIZE: &str = "256M";
-/// The size of the inner file system, which holds the data under test.
-const INNER_SIZE: &str = "128M";
+/// The default size of the inner file system, which holds the data under test. The outer one is twice as large.
+const DEFAULT_MIB: u32 = 128;
 
 /// A mounted disk that is unmounted and deleted when dropped.
 pub(crate) struct LoopDisk {
@@ -29,6 +27,7 @@ pub(crate) struct LoopDisk {
     /// The file system that holds the image of the inner one, and is frozen during a copy.
     outer: Mount,
     _dir: TempDir,
+    mib: u32,
 }
 
 impl LoopDisk {
@@ -37,11 +36,15 @@ impl LoopDisk {
     /// # Errors
     /// Returns the reason if this machine does not allow the test to mount a loop device.
     pub(crate) fn new() -> Result<Self, String> {
+        Self::with_size(DEFAULT_MIB)
+    }
+
+    pub(crate) fn with_size(mib: u32) -> Result<Self, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("mounting a file needs root".to_owned());
         }
-        Self::create(|image| {
-            run("truncate", &["-s", INNER_SIZE], &[image])?;
+        Self::create(mib, |image| {
+            run("truncate", &["-s", &format!("{mib}M")], &[image])?;
             format(image)
         })
     }
@@ -54,7 +57,7 @@ impl LoopDisk {
     /// Simulates a power cut: returns a new disk with the current contents of this disk's block device. Processes that
     /// write to this disk keep running.
     pub(crate) fn power_cut_copy(&self) -> Self {
-        let result = Self::create(|copy| {
+        let result = Self::create(self.mib, |copy| {
             let _frozen = FreezeGuard::new(&self.outer.0)?;
             run("cp", &["--sparse=always"], &[&image(&self.outer), copy])
         });
@@ -62,17 +65,17 @@ impl LoopDisk {
     }
 
     /// Mounts a new outer file system, lets `write_image` create the inner image in it, and mounts that image.
-    fn create(write_image: impl FnOnce(&Path) -> Result<(), String>) -> Result<Self, String> {
+    fn create(mib: u32, write_image: impl FnOnce(&Path) -> Result<(), String>) -> Result<Self, String> {
         let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
         let file = dir.path().join("outer.img");
-        run("truncate", &["-s", OUTER_SIZE], &[&file])?;
+        run("truncate", &["-s", &format!("{}M", 2 * mib)], &[&file])?;
         format(&file)?;
         // The simulated power cut does not affect the host, so the host need not sync. `nobarrier` is many times faster
         // and invisible to the inner file system.
         let outer = Mount::new(&file, dir.path().join("outer"), "loop,noatime,nobarrier")?;
         write_image(&image(&outer))?;
         let inner = Mount::new(&image(&outer), dir.path().join("inner"), "loop,noatime")?;
-        Ok(Self { inner, outer, _dir: dir })
+        Ok(Self { inner, outer, _dir: dir, mib })
     }
 }
 

@@ -220,7 +220,7 @@ fn every_node_has_each_acknowledged_record_after_random_kills() {
 #[test]
 #[ignore = "a soak test; run `just soak`"]
 fn a_power_cut_loses_no_acknowledged_record() {
-    let Some(mut disk) = or_skip(LoopDisk::new()) else { return };
+    let Some(mut disk) = or_skip(LoopDisk::with_size(1024)) else { return };
     let mut single = SingleNode::start_on(&disk.path().join("data"));
     wait_feature_level(&single.cli());
     single.cli().text(&["topic", "create", "t", "--keep=80"]);
