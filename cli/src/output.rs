@@ -104,7 +104,17 @@ pub fn json_line(value: &impl Serialize) -> anyhow::Result<()> {
     print_escaped_json(&serde_json::to_string(value)?)
 }
 
+/// Prints values as JSON, one on each line, with a single write.
+pub fn json_lines(values: &[impl Serialize]) -> anyhow::Result<()> {
+    let lines = values.iter().map(serde_json::to_string).collect::<Result<Vec<_>, _>>()?;
+    if lines.is_empty() { Ok(()) } else { print_escaped_json(&lines.join("\n")) }
+}
+
 fn print_escaped_json(text: &str) -> anyhow::Result<()> {
+    // Both tests take many bytes at a time.
+    if text.is_ascii() && !text.contains('\u{7f}') {
+        return line(text);
+    }
     // JSON allows these control characters unescaped, but some terminals interpret them.
     let mut safe = String::with_capacity(text.len());
     for character in text.chars() {

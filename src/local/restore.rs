@@ -46,11 +46,12 @@ pub(crate) async fn restore(args: &Restore, format: Format) -> anyhow::Result<()
     {
         check_secret(&verified, secret_file)?;
     }
-    if let Err(error) = check_records(&verified)
-        && !args.force
-    {
-        let message = format!("{error}; nothing was changed. To restore with gaps in those topics, pass --force");
-        return Err(CliError::new(Exit::Conflict, message).into());
+    if let Err(error) = check_records(&verified) {
+        if !args.force {
+            let message = format!("{error}; nothing was changed. To restore with gaps in those topics, pass --force");
+            return Err(CliError::new(Exit::Conflict, message).into());
+        }
+        output::message(&format!("warning: {error}. `longshore status` will name the topics that have gaps"));
     }
     // As on a node's first start, because a worker's apps must be able to traverse the parent directories.
     crate::run::create_private_dir(&dir.path)?;

@@ -25,7 +25,7 @@ pub(super) struct Buffer {
 impl Buffer {
     /// Removes and returns everything up to and including the next delimiter.
     pub(super) fn split(&mut self, delimiter: &[u8]) -> Option<Bytes> {
-        let Some(at) = self.bytes[self.searched..].windows(delimiter.len()).position(|bytes| bytes == delimiter) else {
+        let Some(at) = memchr::memmem::find(&self.bytes[self.searched..], delimiter) else {
             self.searched = self.bytes.len().saturating_sub(delimiter.len());
             return None;
         };

@@ -96,8 +96,8 @@ pub fn check_records(summary: &Summary) -> anyhow::Result<()> {
     let count = summary.damaged_segments;
     ensure!(
         count == 0,
-        "files of topic records that are missing or damaged: {count}. A scheduled snapshot has them in the directory \
-         FILE.topics, which must be beside it"
+        "files of topic records that are missing or damaged: {count}. If this is a scheduled snapshot, its \
+         directory FILE.topics must be beside it"
     );
     Ok(())
 }

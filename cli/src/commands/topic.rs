@@ -142,25 +142,31 @@ async fn read(remote: &Remote, args: Read) -> anyhow::Result<()> {
     let mut reader = remote.api.read_topic(&topic, query);
     let mut next = remote.fetch(reader.next_page(), reading).await?;
     while let Some(page) = next {
-        let mut out = Vec::new();
-        for line in &page {
-            match line {
-                _ if remote.format == Format::Json => output::json_line(line)?,
-                RecordLine::Record(record) => out.extend(record.bytes()?.iter().chain(b"\n")),
-                RecordLine::Gap { gap } => {
-                    output::raw(&std::mem::take(&mut out))?;
-                    output::message(&describe_gap(gap));
-                }
-                RecordLine::Progress { .. } | RecordLine::Error { .. } => {}
-            }
-        }
-        output::raw(&out)?;
+        if remote.format == Format::Json { output::json_lines(&page) } else { print_values(&page) }?;
         if output::is_closed() {
             break;
         }
         next = reader.next_page().await.map_err(|error| advise_local(error.into()))?;
     }
     Ok(())
+}
+
+fn print_values(page: &[RecordLine]) -> anyhow::Result<()> {
+    let mut out = Vec::new();
+    for line in page {
+        match line {
+            RecordLine::Record(record) => {
+                out.extend_from_slice(&record.bytes()?);
+                out.push(b'\n');
+            }
+            RecordLine::Gap { gap } => {
+                output::raw(&std::mem::take(&mut out))?;
+                output::message(&describe_gap(gap));
+            }
+            RecordLine::Progress { .. } | RecordLine::Error { .. } => {}
+        }
+    }
+    output::raw(&out)
 }
 
 fn describe_gap(RecordGap { partition, from, to, reason }: &RecordGap) -> String {

@@ -910,4 +910,4 @@ def _value(item: Json) -> bytes:
 
 def _ulid() -> str:
     # The first of the 26 digits has only three bits.
-    return "0" + "".join(secrets.choice("0123456789ABCDEFGHJKMNPQRSTVWXYZ") for _ in range(25))
+    return "0" + "".join("0123456789ABCDEFGHJKMNPQRSTVWXYZ"[byte % 32] for byte in secrets.token_bytes(25))

@@ -5,17 +5,18 @@ use crate::consensus::Group;
 use crate::peers::Peers;
 use futures_util::{StreamExt as _, stream};
 use longshore_spawn::spawn_blocking;
-use longshore_state::{Segment, SegmentFiles as _, SegmentId, State, Unreadable};
+use longshore_state::{Segment, SegmentFiles, SegmentId, State, Unreadable};
 use longshore_storage::TopicFiles;
 use longshore_transport::{Stream, stream_failure};
 use longshore_wire::{Code, Failure, NodeId, class, encode};
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 /// How often the files are compared with the state.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,6 +24,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const SWEEP_PAUSE_FACTOR: u32 = 20;
 /// How often the other nodes are asked again for records that none of them had.
 const LOST_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// A reader skips lost records only if the nodes were asked this recently, because an operator may have put them back.
+const LOSS_LIFETIME: Duration = Duration::from_secs(1);
 const CHECK_BYTES_PER_SECOND: f64 = 32e6;
 /// The pause between two checks of all files is this many times as long as one, and at least [`MIN_CHECK_PAUSE`].
 const CHECK_PAUSE_FACTOR: u32 = 100;
@@ -40,6 +43,22 @@ pub(crate) struct History {
     peers: Peers,
     reads: Arc<Semaphore>,
     fetches: Arc<Semaphore>,
+}
+
+/// The files as one read sees them.
+struct Reading<'a> {
+    files: &'a TopicFiles,
+    started: Instant,
+}
+
+impl SegmentFiles for Reading<'_> {
+    fn read(&self, segment: &Segment, range: Range<usize>) -> Option<Vec<u8>> {
+        self.files.read(segment, range)
+    }
+
+    fn is_lost(&self, segment: &Segment) -> bool {
+        self.files.lost_at(segment).is_some_and(|at| at + LOSS_LIFETIME >= self.started)
+    }
 }
 
 impl History {
@@ -62,21 +81,32 @@ impl History {
     /// [`Code::Unavailable`] if the only nodes that may have the segment do not respond.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
-        read: impl Fn(&State, &TopicFiles) -> Result<T, Unreadable> + Clone + Send + 'static,
+        read: impl Fn(&State, &dyn SegmentFiles) -> Result<T, Unreadable> + Clone + Send + 'static,
     ) -> Result<T, Failure> {
-        let mut mended = BTreeSet::new();
+        let (mut mended, started) = (BTreeSet::new(), Instant::now());
         loop {
             let (read, permit, state) = (read.clone(), self.reads.acquire().await, self.group.state());
-            let Unreadable(segment) = match self.on_files(move |files| read(&state, files)).await? {
-                Ok(result) => return Ok(result),
-                Err(unreadable) => unreadable,
-            };
+            let Unreadable(segment) =
+                match self.on_files(move |files| read(&state, &Reading { files, started })).await? {
+                    Ok(result) => return Ok(result),
+                    Err(unreadable) => unreadable,
+                };
             drop(permit);
             if !mended.insert(segment.id) {
                 let path = self.files().path(segment.id);
                 return Err(Failure::new(Code::Unavailable, format!("cannot read {}; check the disk", path.display())));
             }
-            self.mend(&segment).await?;
+            if !self.files().is_lost(&segment) {
+                self.mend(&segment).await?;
+                continue;
+            }
+            // Each attempt starts over, so it must not stop at each lost file again.
+            for segment in self.segments(self.files().complete_below(), |it| self.files().is_lost(it)) {
+                // A node that is down now did not have the records before.
+                if self.mend(&segment).await.is_err() {
+                    self.files().record_lost(segment.id);
+                }
+            }
         }
     }
 

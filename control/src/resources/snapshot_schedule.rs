@@ -32,8 +32,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the disk is checked for room that snapshots take from records.
 const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Each snapshot checks one in this many of the files that it takes over from the previous one.
-const CHECKED_SHARE: u64 = 16;
+/// Each snapshot checks about this much of the files that it takes over from the previous one.
+const CHECKED_BYTES: u64 = 1 << 30;
+/// It checks more if that would take more snapshots than this to get to each file.
+const MAX_CHECK_ROUNDS: u64 = 16;
 
 /// This node's snapshot schedule and its last result. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -197,10 +199,18 @@ impl Schedule {
             let displaced = this.make_room(&config, shortfall(size.0)).map_err(with_dir_context)?;
             // Write the state first: archives can be deployed again, and must not use up the space that it needs.
             let segments = TopicFiles::of_snapshot(&file);
-            save_segments(&state, &files, previous.as_deref().map(TopicFiles::of_snapshot), &segments, &shortfall)
-                .and_then(|()| saved_snapshot::write_file(&state, applied, &keys, &config.dir, &name))
-                .inspect_err(|_| drop(durable::remove_dir_all(segments.dir())))
-                .map_err(with_dir_context)?;
+            let round = now_ms() / config.interval.as_millis().max(1) as u64;
+            save_segments(
+                &state,
+                &files,
+                previous.as_deref().map(TopicFiles::of_snapshot),
+                &segments,
+                round,
+                &shortfall,
+            )
+            .and_then(|()| saved_snapshot::write_file(&state, applied, &keys, &config.dir, &name))
+            .inspect_err(|_| drop(durable::remove_dir_all(segments.dir())))
+            .map_err(with_dir_context)?;
             let previous = previous.as_deref().map(ArchiveDir::for_snapshot);
             let sources = Vec::from_iter([blobs.archive_dir()].into_iter().chain(previous));
             let incomplete =
@@ -232,13 +242,20 @@ impl Schedule {
         displace(&snapshots[..count], snapshots.len() - count + 1, config.keep)
     }
 
-    /// Removes the records of snapshots that were interrupted.
+    /// Removes what interrupted snapshots have left behind.
     fn remove_unfinished(&self, dir: &Path) -> io::Result<()> {
-        let is_unfinished = |path: &&PathBuf| {
+        for path in files_in(dir) {
             let file = path.with_extension("");
-            TopicFiles::of_snapshot(&file).dir() == *path && self.parse_timestamp(&file).is_some() && !file.exists()
-        };
-        files_in(dir).iter().filter(is_unfinished).try_for_each(|path| durable::remove_dir_all(path))
+            if self.parse_timestamp(&file).is_none() || file.exists() {
+                continue;
+            }
+            if path == TopicFiles::of_snapshot(&file).dir() {
+                durable::remove_dir_all(&path)?;
+            } else if path == file.with_added_extension("tmp") {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
     }
 
     fn newest_snapshot(&self, dir: &Path) -> io::Result<PathBuf> {
@@ -307,12 +324,15 @@ fn save_segments(
     own: &TopicFiles,
     previous: Option<TopicFiles>,
     target: &TopicFiles,
+    round: u64,
     shortfall: &dyn Fn(u64) -> u64,
 ) -> io::Result<()> {
-    for (turn, (_, segment)) in (now_ms()..).zip(state.topics().segments(0)) {
+    let rounds = state.topics().usage().0.div_ceil(CHECKED_BYTES).clamp(1, MAX_CHECK_ROUNDS);
+    for (_, segment) in state.topics().segments(0) {
+        let is_due = u64::from(segment.id.checksum) % rounds == round % rounds;
         // A file from before a crash may have the name of a segment that is not written yet.
         let own_file = (segment.unwritten().is_none() && !own.is_lost(segment)).then_some(own);
-        let previous = previous.iter().filter(|it| !turn.is_multiple_of(CHECKED_SHARE) || it.check(segment));
+        let previous = previous.iter().filter(|it| !is_due || it.check(segment));
         if own_file.into_iter().chain(previous).any(|source| target.link(source, segment.id).is_ok()) {
             continue;
         }

@@ -8,14 +8,14 @@ use longshore_state::{Segment, SegmentFiles, SegmentId, Topics};
 use longshore_util::atomic_file::{self, PRIVATE_MODE};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 use ulid::Ulid;
 
 const SUFFIX: &str = ".records";
@@ -39,8 +39,8 @@ struct Inner {
 struct Known {
     /// The files that count as intact, each with its size and the time of its last change.
     stored: HashMap<SegmentId, (u64, SystemTime)>,
-    /// The segments of which no node has an intact copy.
-    lost: HashSet<SegmentId>,
+    /// The segments of which no node has an intact copy, each with the time at which the nodes were asked.
+    lost: HashMap<SegmentId, Instant>,
     /// All segments below this number are stored.
     complete_below: u64,
 }
@@ -106,7 +106,7 @@ impl TopicFiles {
         }
         let known = self.known();
         let is_stored = known.stored.get(&segment.id).is_some_and(|(size, _)| *size == segment.size as u64);
-        !is_stored && !known.lost.contains(&segment.id)
+        !is_stored && !known.lost.contains_key(&segment.id)
     }
 
     /// The number below which no segment is missing or lost, so that frequent checks can skip those.
@@ -194,7 +194,12 @@ impl TopicFiles {
     pub fn record_lost(&self, id: SegmentId) {
         let mut known = self.known();
         known.forget(id);
-        known.lost.insert(id);
+        known.lost.insert(id, Instant::now());
+    }
+
+    /// When the segment was last recorded as lost, if it still is.
+    pub fn lost_at(&self, segment: &Segment) -> Option<Instant> {
+        self.known().lost.get(&segment.id).copied()
     }
 
     /// Removes the files that `topics` no longer need, and notices those that have vanished or changed. Files of later
@@ -207,7 +212,7 @@ impl TopicFiles {
                 fs::remove_file(self.path(id))?;
             }
         }
-        self.known().lost.retain(|id| !is_obsolete(id));
+        self.known().lost.retain(|id, _| !is_obsolete(id));
         let stored = self.known().stored.clone();
         for (id, seen) in stored {
             if !self.describe(id).is_ok_and(|now| now == seen) {
@@ -263,7 +268,7 @@ impl SegmentFiles for TopicFiles {
     }
 
     fn is_lost(&self, segment: &Segment) -> bool {
-        self.known().lost.contains(&segment.id)
+        self.lost_at(segment).is_some()
     }
 }
 

@@ -102,10 +102,11 @@ fn damaged_files_are_mended_from_peers_or_else_are_a_gap_and_retention_removes_t
     wait_loss_reported(&cli, true);
     let (records, gaps) = read(&cli);
     assert!(records.len() == all.len() - 1 && gaps.len() == 1 && gaps[0]["reason"] == "damage", "{gaps:?}");
-    fs::write(&files[0][1], &intact[1]).unwrap();
+    fs::write(&files[1][1], &intact[1]).unwrap();
     wait_for("the copy from a backup", || if read(&cli).0 == all { Ok(()) } else { Err(String::new()) });
 
-    cli.text(&["topic", "update", "t", "--keep=45", "--purge"]);
+    let update = cli.run(&["topic", "update", "t", "--keep=45", "--purge"]);
+    assert!(stderr(&update).contains("records dropped: 13, retained: 45"), "{update:?}");
     dirs.iter().for_each(|dir| drop(wait_files(dir, 2)));
     assert!(read(&cli).0.into_keys().eq(RECORDS - 45..RECORDS));
     cli.text(&["topic", "delete", "t"]);

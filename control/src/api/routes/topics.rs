@@ -11,7 +11,11 @@ use longshore_http::topics::{format_retention, parse_retention};
 use longshore_http::{Input, Problem, Reply, paginate};
 use longshore_state::{Command, Topic, TopicCommand};
 use longshore_wire::{Code, Failure};
+use std::time::Duration;
+use tokio::time::timeout;
 
+/// How long a change of the retention waits for its effect.
+const TRIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// A shorter age needs consent if it drops a record within this time. Until later, an operator can still undo it.
 const RETENTION_NOTICE_MS: u64 = 24 * 3600 * 1000;
 
@@ -69,6 +73,9 @@ async fn set_retention(api: Api, input: Input<1, (), Retention>) -> Result<Topic
         crate::consensus::audit::mark_audited();
     } else {
         commit(&api, TopicCommand::SetRetention { topic: name.clone(), keep }).await?;
+        // The leader drops the records in files a moment later, and the caller's next read should not find them.
+        let is_trimmed = |_: &u64| api.group.state().topics().get(&name).is_none_or(|topic| !topic.needs_trim(0));
+        let _ = timeout(TRIM_TIMEOUT, api.group.subscribe_applied().wait_for(is_trimmed)).await;
     }
     Ok(TopicName { name })
 }

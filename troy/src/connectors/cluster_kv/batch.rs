@@ -17,7 +17,7 @@ use tremor_value::utils::sorted_serialize;
 pub(super) const MAX_COMMANDS: usize = 8192;
 /// The memory of the events that are taken from the queue, and of the values that their reads share.
 const MAX_HELD_BYTES: usize = 4 << 20;
-/// An event that is written counts this many times, because a slow line must carry it before the flow can stop.
+/// Each byte that is written counts this many times, because a slow line must carry it before the flow can stop.
 const WRITE_WEIGHT: usize = 32;
 /// Half of the requests that a task may have in flight.
 const MAX_CONCURRENT_READS: usize = 64;
@@ -43,9 +43,12 @@ impl Waiting {
     }
 
     pub(super) fn push(&mut self, delivery: Delivery) {
-        self.weight += match Command::parse(delivery.event.data.parts().1).map(|command| command.operation) {
-            Ok(Operation::Get) => delivery.size,
-            Ok(Operation::Put) => WRITE_WEIGHT * delivery.size,
+        let (value, meta) = delivery.event.data.parts();
+        self.weight += match Command::parse(meta).map(|command| (command.operation, command.key.len())) {
+            Ok((Operation::Get, _)) => delivery.size,
+            Ok((Operation::Put, key_bytes)) => {
+                delivery.size + WRITE_WEIGHT * (key_bytes + sorted_serialize(value).map_or(0, |bytes| bytes.len()))
+            }
             // These take a round trip each, so more of them would only delay a stop.
             _ => MAX_HELD_BYTES,
         };
