@@ -180,7 +180,7 @@ async fn check_transactions(node: &TestNode) {
     let (status, rejected) = txn(node, swap).await;
     assert_eq!((status, &rejected["code"]), (400, &"invalid".into()));
     assert_eq!(node.request("GET /v1/kv/t/a", "", b"").await.body, b"1", "no part of the transaction was applied");
-    let many: Vec<Value> = (0..129).map(|number| json!({"get": number.to_string()})).collect();
+    let many: Vec<Value> = (0..1025).map(|number| json!({"get": number.to_string()})).collect();
     assert_eq!(txn(node, json!({"then": many})).await.0, 413);
     assert_eq!(node.request("POST /v1/kv/t/a", "", b"{}").await.status, 405);
 }

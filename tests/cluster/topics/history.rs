@@ -190,13 +190,20 @@ fn during_appends<T>(socket: &Path, rng: &mut SeededRng, fault: impl FnOnce() ->
 
 /// Checks that the topic ends with the acknowledged records, as far as its retention of 80 keeps them.
 fn assert_kept(cli: &Cli, acknowledged: &BTreeMap<u64, u64>) {
+    // The leader applies the retention to files a moment after an append, which could overtake the read.
+    wait_for("the retention", || {
+        let topic = cli.get("/v1/topics/t")?;
+        if topic["records"].as_u64() <= Some(80) { Ok(()) } else { Err(topic.to_string()) }
+    });
     let (records, gaps) = read(cli);
     let start = *records.keys().next().unwrap();
     assert!(
         gaps.iter().all(|gap| gap["reason"] == "retention") && records.len() >= acknowledged.len().min(80),
         "{gaps:?}"
     );
-    assert!(acknowledged.range(start..).all(|(offset, number)| records.get(offset) == Some(number)));
+    for (offset, number) in acknowledged.range(start..) {
+        assert_eq!(records.get(offset), Some(number), "offset {offset}, with the gaps {gaps:?}");
+    }
 }
 
 #[test]
@@ -213,7 +220,6 @@ fn every_node_has_each_acknowledged_record_after_random_kills() {
     }
     cluster.wait_voters();
     for index in 0..3 {
-        wait_for("the node", || cluster.cli(index).get("/v1/topics/t"));
         assert_kept(&cluster.cli(index), &acknowledged);
     }
 }

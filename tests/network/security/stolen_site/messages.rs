@@ -23,7 +23,7 @@ const ACCEPTED: &str = "attach report changes heartbeat lease claim_tick claim_i
 const REFUSED: &str = "stream_limits labels labels.strict join join.proof order moved cut_off new_secret ticket fetch blob.get logs usage \
     forward shell lane restart_service projects import settings configure reboot_check reboot new_certificate kernel_boot \
     service.directory service.summaries file.read data.read echo ask more stop leaving superseded credential_use \
-    node_summaries diagnostics upgrade secret_key.put secret_key.get secret_key.wrap blob.put blob.keep raft. \
+    node_summaries diagnostics upgrade secret_key.put secret_key.get secret_key.wrap blob.put blob.keep segment.get raft. \
     raft.append raft.vote raft.pre_vote raft.transfer raft.propose raft.read_index raft.confirm raft.join raft.health \
     raft.snapshot";
 
