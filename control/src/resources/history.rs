@@ -75,7 +75,7 @@ impl History {
         self.group.topic_files()
     }
 
-    /// Runs `read` on a thread that may block. If it finds a segment unreadable, mends that and runs it again.
+    /// Runs `read` on a thread that may block. If it finds a segment unreadable, repairs that and runs it again.
     ///
     /// # Errors
     /// [`Code::Unavailable`] if the only nodes that may have the segment do not respond.
@@ -83,7 +83,7 @@ impl History {
         &self,
         read: impl Fn(&State, &dyn SegmentFiles) -> Result<T, Unreadable> + Clone + Send + 'static,
     ) -> Result<T, Failure> {
-        let (mut mended, started) = (BTreeSet::new(), Instant::now());
+        let (mut repaired, started) = (BTreeSet::new(), Instant::now());
         loop {
             let (read, permit, state) = (read.clone(), self.reads.acquire().await, self.group.state());
             let Unreadable(segment) =
@@ -92,18 +92,18 @@ impl History {
                     Err(unreadable) => unreadable,
                 };
             drop(permit);
-            if !mended.insert(segment.id) {
+            if !repaired.insert(segment.id) {
                 let path = self.files().path(segment.id);
                 return Err(Failure::new(Code::Unavailable, format!("cannot read {}; check the disk", path.display())));
             }
             if !self.files().is_lost(&segment) {
-                self.mend(&segment).await?;
+                self.repair(&segment).await?;
                 continue;
             }
             // Each attempt starts over, so it must not stop at each lost file again.
             for segment in self.segments(self.files().complete_below(), |it| self.files().is_lost(it)) {
                 // A node that is down now did not have the records before.
-                if self.mend(&segment).await.is_err() {
+                if self.repair(&segment).await.is_err() {
                     self.files().record_lost(segment.id);
                 }
             }
@@ -111,7 +111,7 @@ impl History {
     }
 
     /// Makes the segment's file intact, or as complete as all nodes together can.
-    pub(crate) async fn mend(&self, segment: &Segment) -> Result<(), Failure> {
+    pub(crate) async fn repair(&self, segment: &Segment) -> Result<(), Failure> {
         let _permit = self.fetches.acquire().await;
         let own = segment.clone();
         let Some(own) = self.on_files(move |files| (!files.check(&own)).then(|| files.load(&own))).await? else {
@@ -133,9 +133,9 @@ impl History {
                 }
             }
         }
-        let mended = segment.mend(&copies);
-        if segment.is_intact(&mended) {
-            return self.store(segment.id, mended).await;
+        let repaired = segment.repair(&copies);
+        if segment.is_intact(&repaired) {
+            return self.store(segment.id, repaired).await;
         }
         // The other nodes remove a file as soon as they have applied its retention.
         self.group.read_index().await?;
@@ -153,8 +153,8 @@ impl History {
             tracing::error!(topic = topic.name(), file = %path.display(), "no control node has an intact copy of some records");
         }
         // A file that gains nothing stays as it is, in case an operator can save more of it.
-        if mended != segment.mend(&copies[..1]) {
-            self.store(segment.id, mended).await?;
+        if repaired != segment.repair(&copies[..1]) {
+            self.store(segment.id, repaired).await?;
         }
         self.files().record_lost(segment.id);
         Ok(())
@@ -239,7 +239,7 @@ impl History {
             let retries_lost = retried_at.elapsed() >= LOST_RETRY_INTERVAL;
             let is_needed = |it: &Segment| self.files().needs(it) || (retries_lost && self.files().is_lost(it));
             let needed = self.segments(self.files().complete_below(), is_needed);
-            let fetches = stream::iter(needed).map(|segment| async move { self.mend(&segment).await });
+            let fetches = stream::iter(needed).map(|segment| async move { self.repair(&segment).await });
             // One place stays free for a reader.
             let mut fetches = fetches.buffer_unordered(MAX_FETCHES - 1);
             while let Some(result) = fetches.next().await {
@@ -261,7 +261,7 @@ impl History {
             let started = Instant::now();
             for segment in self.segments(0, |segment| segment.unwritten().is_none() && !self.files().needs(segment)) {
                 sleep(Duration::from_secs_f64(segment.size as f64 / CHECK_BYTES_PER_SECOND)).await;
-                // The fetch loop mends what this finds.
+                // The fetch loop repairs what this finds.
                 let _ = self.on_files(move |files| files.check(&segment)).await;
             }
             pause = MIN_CHECK_PAUSE.max(CHECK_PAUSE_FACTOR * started.elapsed());

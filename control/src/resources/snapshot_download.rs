@@ -56,7 +56,7 @@ pub(crate) async fn download(
             if segment.is_intact(&file) || history.files().is_lost(segment) {
                 return Ok(Some(file));
             }
-            runtime.block_on(history.mend(segment)).map_err(io::Error::other)?;
+            runtime.block_on(history.repair(segment)).map_err(io::Error::other)?;
             history.files().load(segment).map(Some)
         };
         let mut out =

@@ -112,7 +112,7 @@ impl Schedule {
     async fn yield_to_records(&self, config: &SnapshotOptions, disk: &DiskSpace) {
         loop {
             sleep(ROOM_CHECK_INTERVAL).await;
-            // The first goal lets appends go on without a pause.
+            // Twice the reserve frees space before appends are rejected. If that is too much, the reserve must do.
             let goals = [2, 1].map(|factor| disk.shortfall(&config.dir, factor * disk.record_reserve()));
             let (this, config) = (self.clone(), config.clone());
             let needs_newest = longshore_spawn::spawn_blocking(move || {
@@ -174,7 +174,7 @@ impl Schedule {
         let missing =
             Vec::from_iter(state.topics().segments(0).map(|(_, it)| it).filter(|it| files.needs(it)).cloned());
         for segment in missing {
-            history.mend(&segment).await.map_err(io::Error::other)?;
+            history.repair(&segment).await.map_err(io::Error::other)?;
         }
         let keys = keys.wrap_on_all_nodes().await.map_err(|failure| io::Error::other(failure.to_string()))?;
         // A version exists once a majority has its archive, so this node may still be fetching it.

@@ -1,4 +1,4 @@
-//! Records on disk: they survive crashes, reach new nodes and backups, and are mended when their files are damaged.
+//! Records on disk: they survive crashes, reach new nodes and backups, and are repaired when their files are damaged.
 
 use crate::harness::cluster::{Cluster, Reachability};
 use crate::harness::http::call;
@@ -73,7 +73,7 @@ fn wait_loss_reported(cli: &Cli, expected: bool) {
 }
 
 #[test]
-fn damaged_files_are_mended_from_peers_or_else_are_a_gap_and_retention_removes_them() {
+fn damaged_files_are_repaired_from_peers_or_else_are_a_gap_and_retention_removes_them() {
     let cluster = Cluster::start(0, Reachability::All);
     let cli = cluster.cli(0);
     wait_feature_level(&cli);
@@ -89,7 +89,7 @@ fn damaged_files_are_mended_from_peers_or_else_are_a_gap_and_retention_removes_t
     fs::File::open(&files[0][0]).unwrap().set_modified(modified).unwrap();
     fs::write(&files[0][1], &intact[1][..1000]).unwrap();
     fs::remove_file(&files[0][2]).unwrap();
-    wait_for("the files to be mended", || {
+    wait_for("the files to be repaired", || {
         let is_intact = |(file, intact): (&PathBuf, &Vec<u8>)| fs::read(file).is_ok_and(|bytes| bytes == *intact);
         if files[0].iter().zip(&intact).all(is_intact) { Ok(()) } else { Err(String::new()) }
     });

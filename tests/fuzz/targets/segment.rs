@@ -15,7 +15,7 @@ pub(crate) fn run(data: &[u8]) {
         "front": {"offset": 0, "seq": 0, "time_ms": 0, "bytes": 0},
     }))
     .expect("these are the fields of a segment");
-    let mended = segment.mend(&[file[..file.len() / 2].to_vec(), file.to_vec()]);
-    assert_eq!(mended.len(), file.len());
-    assert!(!segment.is_intact(file) || mended == file);
+    let repaired = segment.repair(&[file[..file.len() / 2].to_vec(), file.to_vec()]);
+    assert_eq!(repaired.len(), file.len());
+    assert!(!segment.is_intact(file) || repaired == file);
 }

@@ -78,7 +78,7 @@ impl Results {
     }
 }
 
-/// Shared by the events that are under way. Wakes the hub's waiters when the last of them has finished.
+/// Shared by the events that are in flight. Wakes the hub's waiters when the last of them has finished.
 struct Flight(Rc<Activity>);
 
 impl Drop for Flight {
@@ -94,7 +94,7 @@ impl Outputs {
         trace.is_repeat && (trace.is_result || self.unsent_since_ns.get().is_none_or(|since| trace.time_ns < since))
     }
 
-    /// Counts an event as under way until its watchers are dropped.
+    /// Counts an event as in flight until its watchers are dropped.
     pub(super) fn track(&self, hub: &Hub, watchers: &mut Watchers, is_request: bool) {
         let mut current = if is_request { &self.requests } else { &self.deliveries }.borrow_mut();
         let flight = current.upgrade().unwrap_or_else(|| Rc::new(Flight(hub.activity.clone())));
@@ -194,7 +194,7 @@ impl<'a> Vnode<'a> {
         let mut own = BTreeMap::new();
         self.each_operator(|name, _| own.extend(orphans.remove_entry(&name)));
         // Whatever is new takes the events of the operators that are gone, preferably of those like it.
-        let (mut has_heir, mut inexact) = (false, BTreeSet::new());
+        let (mut has_successor, mut inexact) = (false, BTreeSet::new());
         let mut merge = |marks: &[(&String, &Mark)]| {
             let open = marks.iter().filter(|(_, mark)| mark.since_ns.is_some());
             inexact.extend(open.clone().filter(|(_, mark)| mark.begins.is_some()).map(|(name, _)| (*name).clone()));
@@ -202,7 +202,7 @@ impl<'a> Vnode<'a> {
         };
         self.each_operator(|name, operator| {
             let mark = own.remove(&name).unwrap_or_else(|| {
-                has_heir = true;
+                has_successor = true;
                 let kind = operator.kind();
                 let (alike, others): (Vec<_>, Vec<_>) = orphans.iter().partition(|(_, mark)| mark.kind == kind);
                 match &(if alike.is_empty() { others } else { alike })[..] {
@@ -212,7 +212,7 @@ impl<'a> Vnode<'a> {
             });
             operator.recovery().start_replay(mark);
         });
-        if !has_heir && !has_plain_output {
+        if !has_successor && !has_plain_output {
             self.outputs.unsent_since_ns.set(merge(&Vec::from_iter(&orphans)));
         }
         Vec::from_iter(inexact)

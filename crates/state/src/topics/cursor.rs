@@ -20,7 +20,7 @@ pub(super) struct Cursor<'a> {
     /// The number and the size of the records that were skipped because no node has them.
     pub(super) lost: (u64, u64),
     /// Whether a lost record at the front of a segment appears as an empty one.
-    has_stand_ins: bool,
+    has_placeholders: bool,
 }
 
 impl<'a> Cursor<'a> {
@@ -39,10 +39,10 @@ impl<'a> Cursor<'a> {
         partition: &'a Partition,
         files: &'a dyn SegmentFiles,
         offset: u64,
-        has_stand_ins: bool,
+        has_placeholders: bool,
     ) -> Result<Self, Unreadable> {
         let mut cursor =
-            Self { partition, files, chunk: None, on_disk: None, blocks: None, lost: (0, 0), has_stand_ins };
+            Self { partition, files, chunk: None, on_disk: None, blocks: None, lost: (0, 0), has_placeholders };
         cursor.seek(offset)?;
         Ok(cursor)
     }
@@ -82,7 +82,7 @@ impl<'a> Cursor<'a> {
             if !self.files.is_lost(segment) {
                 return Err(Unreadable(segment.clone()));
             }
-            if self.has_stand_ins && offset == segment.front.offset {
+            if self.has_placeholders && offset == segment.front.offset {
                 let (Front { seq, time_ms, bytes, .. }, mut record) = (segment.front, Vec::new());
                 RecordRef { offset, seq, time_ms, written_ms: None, node: None, key: None, value: &[] }
                     .encode(&mut record);

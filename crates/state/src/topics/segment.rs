@@ -125,7 +125,7 @@ impl Segment {
     }
 
     /// Puts a file together from the intact parts of these copies. Parts that none of them has are zeros.
-    pub fn mend(&self, copies: &[Vec<u8>]) -> Vec<u8> {
+    pub fn repair(&self, copies: &[Vec<u8>]) -> Vec<u8> {
         let mut file = vec![0; self.size];
         let Some((copy, blocks)) = copies.iter().find_map(|copy| Some((copy, self.parse_header(copy)?))) else {
             return file;

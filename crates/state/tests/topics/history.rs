@@ -133,7 +133,7 @@ fn snapshot_names_written_segments_and_a_restarted_node_builds_the_same_next_one
 }
 
 #[test]
-fn damage_is_reported_mended_from_partial_copies_or_else_becomes_a_gap() {
+fn damage_is_reported_repaired_from_partial_copies_or_else_becomes_a_gap() {
     let (mut fixture, items) = sealed();
     let segment = fixture.segments().remove(0);
     let intact = fixture.disk.files[&segment.id].clone();
@@ -143,7 +143,7 @@ fn damage_is_reported_mended_from_partial_copies_or_else_becomes_a_gap() {
         file
     };
     let copies = [flipped(9), flipped(intact.len() - 1), intact[..intact.len() / 2].to_vec(), Vec::new()];
-    assert!(segment.mend(&copies) == intact && segment.is_intact(&intact));
+    assert!(segment.repair(&copies) == intact && segment.is_intact(&intact));
     for copy in copies {
         assert!(!segment.is_intact(&copy));
         fixture.disk.files.insert(segment.id, copy);

@@ -1,7 +1,7 @@
 //! Commits the progress of a source's cursors.
 //!
 //! A *checkpoint* stores offsets, results for topics and the marks of open windows together. It is taken while no
-//! event is under way, so the reader stops until the sinks have settled. The upload then overlaps with reading. Cursors
+//! event is in flight, so the reader stops until the sinks have settled. The upload then overlaps with reading. Cursors
 //! that have neither results nor windows only commit their acknowledged offsets.
 
 use super::cursor::{Cursor, Position, checkpoint_id};
