@@ -1,4 +1,4 @@
-//! The task's app socket (docs/reference/tasks.md): keys, readiness, requests. Adds this runtime's retry policy to the API client.
+//! The task's app socket (docs/topics/apps.md): keys, readiness, requests. Adds this runtime's retry policy to the API client.
 
 mod topics;
 
