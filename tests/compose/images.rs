@@ -151,7 +151,7 @@ fn a_pull_that_would_fill_the_disk_is_cancelled_and_not_repeated_until_there_is_
     let project = format!("services:\n  web: {{image: '{IMAGE}', init: true, command: sleep 900}}\n");
     assert_applied(fleet.apply(&[("compose.yaml", &project)], &[]), false, &["no space"]);
     assert_eq!(fleet.engine.shell("grep -c '\"GET /v2/web/manifests' registry.log"), "1");
-    // Docker 26 has no way to remove a cancelled pull from the containerd image store; see docs/reference/compose.md.
+    // Docker 26 has no way to remove a cancelled pull from the containerd image store; see docs/topics/compose.md.
     if fleet.engine.shell("docker info -f '{{.Driver}} {{.ServerVersion}}'").starts_with("overlayfs 26.") {
         eprintln!("this engine keeps the data of a cancelled pull, so the free space is not checked");
     } else {
