@@ -54,7 +54,7 @@ fn the_guide_to_connecting_services_works_as_written() {
         return;
     }
     let Some(mut machine) = Machine::new() else { return };
-    machine.follow_guide("guides/connecting-services.md");
+    machine.follow_guide("topics/services.md");
     machine.retry("longshore service list | grep cache/redis");
 }
 
