@@ -1,10 +1,13 @@
-//! `longshore local`, with the commands of the guides "On site" and "Leaving Longshore".
+//! `longshore local`, with the commands of the guides' sections "Repairs on site" and "Leaving Longshore".
 
 use crate::harness::compose::{Fleet, assert_applied};
 use crate::harness::guides::code_blocks;
 use crate::harness::process::{stderr, wait_for};
 use crate::harness::small_disk::SmallDisk;
 use std::process::Output;
+
+const ON_SITE: &str = "guides/running-shops.md#repairs-on-site";
+const LEAVING: &str = "guides/from-docker-compose.md#leaving-longshore";
 
 /// Returns a guide's commands that start with `prefix`, for the instance `stack` and the directory `plain`.
 fn guide_commands(fleet: &Fleet, guide: &str, prefix: &str) -> Vec<String> {
@@ -42,7 +45,7 @@ volumes:
 "#;
     assert_applied(fleet.apply(&[("compose.yaml", project)], &[]), true, &[]);
     let [status, logs, restart_service, restart] =
-        guide_commands(&fleet, "guides/on-site.md", "longshore local").try_into().unwrap();
+        guide_commands(&fleet, ON_SITE, "longshore local").try_into().unwrap();
     wait_output(&fleet, &status, 0, &["stack, version 1: running", "Nothing needs attention"]);
 
     fleet.single.control.kill();
@@ -139,7 +142,7 @@ services:
     let expected = format!("999:998\nKEY={key}\nfirst\nsecond\nphoto\nhello\n{key}");
     assert_eq!(fleet.exec("db", read), expected);
 
-    let export = &guide_commands(&fleet, "guides/leaving.md", "longshore local")[0];
+    let export = &guide_commands(&fleet, LEAVING, "longshore local")[0];
     let db = fleet.process("db");
     let assert_refused = |fleet: &Fleet, reason: &str| {
         let output = run(fleet, export);
@@ -169,7 +172,7 @@ services:
 
     let [data_dir, hidden] = ["worker-1", "hidden"].map(|name| fleet.single.dir.path().join(name));
     std::fs::rename(&data_dir, &hidden).unwrap();
-    fleet.engine.shell(&guide_commands(&fleet, "guides/leaving.md", "docker compose")[0]);
+    fleet.engine.shell(&guide_commands(&fleet, LEAVING, "docker compose")[0]);
     assert_eq!(fleet.exec("db", read), expected);
     assert_eq!(fleet.container("audit"), "");
     assert!(fleet.engine.shell("cat plain/compose.yaml").contains(r#""x-original-image": "box:1""#));

@@ -14,9 +14,16 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use tempfile::TempDir;
 
-/// Returns the Markdown text of a page, given its path below `docs`.
+/// Returns the Markdown text of a page, given its path below `docs`. With `PATH#ANCHOR`, returns only the section
+/// under that second-level heading, which must have no punctuation.
 pub(crate) fn read_guide(guide: &str) -> String {
-    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(guide)).unwrap()
+    let (page, anchor) = guide.split_once('#').unwrap_or((guide, ""));
+    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page)).unwrap();
+    if anchor.is_empty() {
+        return text;
+    }
+    let has_anchor = |section: &&str| section.lines().next().unwrap().to_lowercase().replace(' ', "-") == anchor;
+    text.split("\n## ").find(has_anchor).unwrap_or_else(|| panic!("{guide} does not exist")).to_owned()
 }
 
 /// Returns the language and the lines of each code block in a guide.

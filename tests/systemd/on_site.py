@@ -1,4 +1,4 @@
-"""The guides "On site" and "Leaving Longshore" under real systemd, with the line cut."""
+"""The guides' sections "Repairs on site" and "Leaving Longshore" under real systemd, with the line cut."""
 
 from compose import start_project
 from testbed import ROOT, Testbed, wait_for
@@ -18,13 +18,14 @@ IN_DB = "docker exec $(docker ps -q --filter label=com.docker.compose.service=db
 CUT = "unreachable 10.0.2.100"
 
 
-def guide_commands(page: str) -> list[str]:
-    lines = (ROOT / "docs/guides" / page).read_text().splitlines()
+def guide_commands(page: str, heading: str) -> list[str]:
+    text = (ROOT / "docs/guides" / page).read_text()
+    lines = text.split(f"\n## {heading}\n")[1].partition("\n## ")[0].splitlines()
     return [line.removeprefix("$ sudo ") for line in lines if line.startswith("$ sudo ")]
 
 
 def a_technician_finds_reads_and_restarts_a_crashing_service(testbed: Testbed) -> None:
-    status, logs, restart_service, restart, doctor = guide_commands("on-site.md")
+    status, logs, restart_service, restart, doctor = guide_commands("running-shops.md", "Repairs on site")
 
     def problems() -> str:
         return str(testbed.ssh(status, check=False).partition("Needs attention")[2])
@@ -42,7 +43,7 @@ def a_technician_finds_reads_and_restarts_a_crashing_service(testbed: Testbed) -
 
 def the_shop_leaves_and_keeps_its_data_through_a_purge(testbed: Testbed) -> None:
     testbed.ssh("mkdir -p .docker/cli-plugins; ln -s /usr/local/bin/docker-compose .docker/cli-plugins")
-    testbed.ssh("; ".join(guide_commands("leaving.md")))
+    testbed.ssh("; ".join(guide_commands("from-docker-compose.md", "Leaving Longshore")))
     testbed.ssh(f"dpkg -P longshore; {IN_DB} test -e /db/sale")
     testbed.ssh(f"docker compose -p shop down; docker volume rm shop_longshore-exported; ip route del {CUT}")
     testbed.ssh("systemctl disable --now docker.service docker.socket containerd")

@@ -38,7 +38,7 @@ fn a_spare_sells_with_the_last_backup_after_four_commands() {
         return;
     }
     let Some(mut machine) = Machine::with_cluster() else { return };
-    let blocks = code_blocks("guides/backups.md");
+    let blocks = code_blocks("guides/database.md#backups");
     let blocks = &blocks[..first_compose_block(&blocks)];
     let [(_, excerpt), (_, password), .., spare, (_, restore)] = blocks else { panic!("{blocks:?}") };
     let example = fs::read_to_string(machine.dir.path().join("examples/shop/shop/app.toml")).unwrap();
@@ -84,7 +84,7 @@ fn a_projects_database_is_restored_and_a_bad_dump_is_neither_sent_nor_loaded() {
     let Some(engine) = crate::harness::guides::add_engine(&machine) else { return };
     engine.import_postgres();
     engine.shell("docker tag box:1 busybox:1.37");
-    let blocks = code_blocks("guides/backups.md");
+    let blocks = code_blocks("guides/database.md#backups");
     machine.follow_blocks(&blocks[1..2]);
     let [start, sell, restore] = &blocks[first_compose_block(&blocks)..] else { panic!("{blocks:?}") };
     machine.follow_blocks(&[start.clone(), sell.clone()]);

@@ -36,7 +36,7 @@ fn the_guide_to_running_shops_works_as_written() {
     let Some(mut machine) = Machine::with_cluster() else { return };
     let Some(engine) = add_engine(&machine) else { return };
     engine.import_postgres();
-    let blocks = code_blocks("guides/running-shops.md");
+    let blocks = code_blocks("guides/running-shops.md#routine-work");
     let (closing, earlier) = blocks.split_last().unwrap();
     machine.follow_blocks(earlier);
     let query = |shop: &str, sql: &str| {
@@ -65,7 +65,7 @@ fn no_request_fails_during_an_update_behind_the_proxy_of_the_guide() {
     let Some((engine, mut machine)) = start() else { return };
     engine.import("caddy:2", &["caddy"]);
     engine.shell("docker tag box:1 busybox:1.37");
-    machine.follow_blocks(&code_blocks("guides/no-failed-requests.md"));
+    machine.follow_blocks(&code_blocks("guides/changing-a-fleet.md#updates-without-failed-requests"));
     machine.retry("grep -q 'version 2' answers");
     assert_eq!(machine.retry("uniq answers"), "version 1\nversion 2");
     machine.retry("longshore flow stop site --wait");

@@ -19,7 +19,7 @@ fn a_till_sells_through_a_rotation_and_a_schema_change() {
         return;
     }
     let Some(mut machine) = Machine::with_cluster() else { return };
-    let blocks = code_blocks("guides/database.md");
+    let blocks = code_blocks("guides/database.md#a-database");
     let [start @ .., (_, rotation), (_, schema_change)] = &blocks[..] else { panic!("{blocks:?}") };
     machine.follow_blocks(start);
     machine.retry("longshore task logs till | grep 'sold as blue'");

@@ -43,7 +43,7 @@ fn bad_commit_is_rolled_out_once_and_is_a_problem_until_it_is_fixed() {
     };
     commit(&machine, "till", &working(1));
     commit(&machine, "sign", &working(1));
-    machine.follow_guide("guides/following-git.md");
+    machine.follow_guide("guides/ci.md#following-a-git-repository");
     wait_version(&machine, "till", 1);
 
     commit(&machine, "till", "exit 3");

@@ -9,7 +9,7 @@ use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, SystemTime};
 
-const GUIDE: &str = "guides/logs-and-metrics.md";
+const GUIDE: &str = "guides/production.md#monitoring-logs-and-metrics";
 /// Names a directory with what the guide's packages install in `/usr`.
 const PACKAGES_VAR: &str = "LONGSHORE_TEST_MONITORING";
 const ALERTMANAGER_CONFIG: &str = "

@@ -1,0 +1,1 @@
+CREATE TABLE sales (item text NOT NULL);
