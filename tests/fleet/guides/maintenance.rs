@@ -35,7 +35,8 @@ fn the_guide_to_moving_the_cluster_works_as_written() {
     machine.start(control);
     machine.retry("longshore node info worker-1");
 
-    let blocks = code_blocks("guides/moving.md");
+    let mut blocks = code_blocks("topics/discovery.md");
+    blocks.retain(|(language, _)| language == "sh");
     machine.follow_blocks(&blocks[..1]);
     machine.kill(1);
     issue(&machine, "new", "DNS:old.example.com,DNS:new.example.com");
