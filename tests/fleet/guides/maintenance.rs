@@ -35,8 +35,7 @@ fn the_guide_to_moving_the_cluster_works_as_written() {
     machine.start(control);
     machine.retry("longshore node info worker-1");
 
-    let mut blocks = code_blocks("topics/discovery.md");
-    blocks.retain(|(language, _)| language == "sh");
+    let blocks = code_blocks("topics/discovery.md#moving-the-cluster-to-a-new-address");
     machine.follow_blocks(&blocks[..1]);
     machine.kill(1);
     issue(&machine, "new", "DNS:old.example.com,DNS:new.example.com");
@@ -59,9 +58,9 @@ fn the_guide_to_rebooting_works_as_written() {
     machine.start(&format!("{MACHINE_SCRIPT} machines/ulm longshore run -c prod/worker.toml"));
     machine.retry("longshore node label worker-1 site=ulm");
     machine.retry("touch machines/ulm/run/reboot-required");
-    machine.follow_guide("guides/rebooting.md");
+    machine.follow_guide("guides/changing-a-fleet.md#patching-and-rebooting");
     machine.retry("grep -c 'down ulm' machines/power.log | grep -x 1");
-    let weekly = find_command("guides/rebooting.md", "longshore node reboot --all");
+    let weekly = find_command("guides/changing-a-fleet.md#patching-and-rebooting", "longshore node reboot --all");
     assert!(weekly.contains("--if-required"), "{weekly}");
     machine.retry("longshore queue list | grep 'node reboot --window'");
 }
