@@ -173,10 +173,14 @@ listen = "{ip}:8138"
     }
 }
 
-/// Replaces `to` with a copy of the data directory `from`.
+/// Replaces `to` with a copy of the data directory `from`. A running node renames its temporary files, which makes `cp`
+/// fail.
 pub(crate) fn copy_disk(from: &Path, to: &Path) {
-    drop(std::fs::remove_dir_all(to));
-    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+    wait_for("a complete copy", || {
+        drop(std::fs::remove_dir_all(to));
+        let output = Command::new("cp").arg("-a").args([from, to]).output().unwrap();
+        if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+    });
 }
 
 /// Waits until `status` lists exactly these kinds of problems with the control nodes, and returns their messages.

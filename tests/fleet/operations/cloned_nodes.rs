@@ -1,9 +1,9 @@
 //! A copied data directory: two processes with one node id.
 
 use crate::harness::cluster::{Cluster, Reachability};
+use crate::harness::control_group::copy_disk;
 use crate::harness::process::{Process, wait_for};
 use serde_json::Value;
-use std::process::Command;
 
 /// Returns the record of the first worker, as listed by control node `index`.
 fn worker_record(cluster: &Cluster, index: usize) -> Result<Value, String> {
@@ -30,8 +30,7 @@ fn a_worker_with_a_copied_data_directory_is_reported_as_cloned() {
     let before = worker_record(&cluster, 0).unwrap();
     let dir = cluster.dir.path().join("worker-1");
     let mut copy = cluster.worker("copy", "worker.secret", "");
-    let copied = Command::new("cp").arg("-a").arg(&dir).arg(cluster.dir.path().join("copy")).status().unwrap();
-    assert!(copied.success());
+    copy_disk(&dir, &cluster.dir.path().join("copy"));
 
     copy.start(&[]);
     println!("{}", copy.wait_log(&["not connected", "clone", "node.data_dir"]));
