@@ -16,9 +16,13 @@ use serde_json::Value;
 #[test]
 fn the_guides_for_ci_alerts_offline_sites_and_migration_work_as_written() {
     let Some(mut machine) = Machine::with_cluster() else { return };
-    for guide in
-        ["guides/ci.md", "guides/one-image.md", "topics/alerts.md", "guides/offline.md", "guides/from-nomad-or-salt.md"]
-    {
+    for guide in [
+        "guides/ci.md#deploying-from-a-pipeline",
+        "guides/one-image.md",
+        "topics/alerts.md",
+        "guides/running-shops.md#a-site-that-is-offline",
+        "guides/from-nomad-or-salt.md",
+    ] {
         machine.follow_guide(guide);
     }
     machine.retry("longshore topic read sales | grep 4.20");
@@ -31,7 +35,7 @@ fn the_guide_to_replacing_a_machine_works_as_written() {
         return;
     }
     let Some(mut machine) = Machine::with_cluster() else { return };
-    let guide = "guides/replacing-a-machine.md";
+    let guide = "guides/running-shops.md#replacing-a-machine";
     let blocks = code_blocks(guide);
     let replacement = blocks.iter().position(|(_, lines)| lines[0].contains("--replaces")).unwrap();
     machine.follow_blocks(&blocks[..replacement]);
@@ -61,7 +65,7 @@ fn the_guide_to_connecting_services_works_as_written() {
 #[test]
 fn the_guide_to_changing_a_fleet_works_as_written() {
     let Some(mut machine) = Machine::new() else { return };
-    let blocks = code_blocks("guides/changing-a-fleet.md");
+    let blocks = code_blocks("guides/changing-a-fleet.md#rolling-out-changes");
     machine.follow_blocks(&blocks[..1]);
     machine.retry("longshore node list --where 'state=ready && role=worker' | grep -c worker- | grep -x 3");
     machine.follow_blocks(&blocks[1..]);
@@ -87,7 +91,7 @@ fn the_production_guide_produces_a_cluster_that_the_recovery_page_restores() {
     machine.retry("mount --bind hosts /etc/hosts");
     machine.retry("mount -t tmpfs tmpfs /var/lib");
     machine.retry("longshore init etc/longshore --cluster prod");
-    machine.follow_guide("guides/production.md");
+    machine.follow_guide("guides/production.md#setting-up-the-cluster");
     machine.retry("longshore config show -c etc/longshore/control.toml | grep control-1.example.com:443");
 
     let with_certificate = |name: &str, command: &str| {
