@@ -33,12 +33,28 @@ impl fmt::Display for DecodeError {
 
 impl error::Error for DecodeError {}
 
+/// Receives the target.
+pub trait Output: Write {
+    /// Takes a whole piece, which equals the base from `in_base` on.
+    ///
+    /// # Errors
+    /// If writing fails.
+    fn write_copy(&mut self, piece: &[u8], in_base: u64) -> io::Result<()> {
+        let _ = in_base;
+        self.write_all(piece)
+    }
+}
+
+impl Output for Vec<u8> {}
+
+impl Output for &mut dyn Write {}
+
 /// Writes the target from `offset` on, until `input` ends. Bytes are written as they are decoded, so an interrupted
 /// transfer can resume from the length of the output. The caller verifies the result.
 ///
 /// # Errors
 /// See [`DecodeError`].
-pub fn decode(input: impl BufRead, base: &dyn Base, offset: u64, out: &mut impl Write) -> Result<(), DecodeError> {
+pub fn decode(input: impl BufRead, base: &dyn Base, offset: u64, out: &mut impl Output) -> Result<(), DecodeError> {
     decode_pieces(input, base, offset, out, |header, dictionary| crc32fast::hash(dictionary) == header.dictionary_crc)
 }
 
@@ -46,15 +62,15 @@ pub fn decode(input: impl BufRead, base: &dyn Base, offset: u64, out: &mut impl 
 ///
 /// # Errors
 /// See [`DecodeError`].
-pub fn decode_upload(input: impl BufRead, base: &dyn Base, out: &mut impl Write) -> Result<(), DecodeError> {
-    decode_pieces(input, base, 0, out, |_, _| true)
+pub fn decode_upload(input: impl BufRead, base: &dyn Base, mut out: &mut dyn Write) -> Result<(), DecodeError> {
+    decode_pieces(input, base, 0, &mut out, |_, _| true)
 }
 
 fn decode_pieces(
     mut input: impl BufRead,
     base: &dyn Base,
     mut offset: u64,
-    out: &mut impl Write,
+    out: &mut impl Output,
     is_intact: fn(&Header, &[u8]) -> bool,
 ) -> Result<(), DecodeError> {
     let mut dictionary = Vec::with_capacity(MAX_DICTIONARY_BYTES);
@@ -70,6 +86,8 @@ fn decode_pieces(
         }
         if header.payload_size > 0 {
             decompress(&mut input, &header, &dictionary, skipped, out).map_err(DecodeError::Io)?;
+        } else if let ([range], 0) = (&header.ranges[..], skipped) {
+            out.write_copy(&dictionary, range.start as u64).map_err(DecodeError::Io)?;
         } else {
             out.write_all(&dictionary[skipped as usize..]).map_err(DecodeError::Io)?;
         }

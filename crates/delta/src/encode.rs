@@ -28,6 +28,9 @@ const MARGIN_BYTES: usize = 512;
 /// # Errors
 /// If the base cannot be read.
 pub fn encode_piece(base: &dyn Base, index: &Index, start: usize, content: &[u8]) -> io::Result<Vec<u8>> {
+    if let Some(range) = index.find_shared(start..start + content.len()) {
+        return Ok(copy(range, start, content));
+    }
     let head = &content[..content.len().min(HEAD_BYTES)];
     if let Some(range) = find_copy(base, &index.matches(start, head), content) {
         return Ok(copy(range, start, content));

@@ -3,9 +3,11 @@
 //! A position is an *anchor* if the rolling hash of the 32 bytes before it is small. Equal content has the same anchors
 //! wherever it is. The index is only a hint: a wrong match costs compression, never correctness.
 
-use crate::{Base, MAX_FILE_BYTES, PIECE_BYTES};
-use std::collections::BTreeSet;
+use crate::part::{self, gaps};
+use crate::{Base, MAX_FILE_BYTES, PIECE_BYTES, Part};
+use std::collections::{BTreeSet, HashMap};
 use std::io;
+use std::ops::Range;
 
 /// The average distance between anchors, unless the base is too large for it.
 const MIN_ANCHOR_SPACING: u64 = 256;
@@ -38,6 +40,8 @@ pub struct Index {
     anchors: Vec<usize>,
     spacing: u64,
     base_size: usize,
+    /// The parts of the target that the base has too, in order, each with its offset in the base.
+    shared: Vec<(Range<usize>, usize)>,
 }
 
 /// An anchor that a piece shares with the base, as its offset in each.
@@ -52,15 +56,43 @@ impl Index {
     /// # Errors
     /// If it cannot be read.
     pub fn build(base: &dyn Base, base_size: usize) -> io::Result<Self> {
+        Self::with_parts(base, base_size, &[], &[])
+    }
+
+    /// Reads a base, except the parts that it shares with the target. Both lists are ordered by the parts' start.
+    ///
+    /// # Errors
+    /// If it cannot be read.
+    pub fn with_parts(base: &dyn Base, base_size: usize, of_base: &[Part], of_target: &[Part]) -> io::Result<Self> {
         if base_size > MAX_FILE_BYTES {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        let spacing = (base_size as u64 / MAX_ANCHORS).max(MIN_ANCHOR_SPACING);
+        // A layer has the same digest if it is compressed.
+        let key = |part: &Part| (part.sha256, part.range.len());
+        let places: HashMap<_, _> = of_base.iter().map(|part| (key(part), part.range.start)).collect();
+        let shared = part::shared(of_target, |part| places.get(&key(part)).copied());
+        // The pieces at both ends of a part reach beyond it, and are searched like any other.
+        let inner = shared.iter().filter(|(part, _)| part.len() > 2 * PIECE_BYTES);
+        let mut skipped =
+            Vec::from_iter(inner.map(|(part, start)| start + PIECE_BYTES..start + part.len() - PIECE_BYTES));
+        skipped.sort_unstable_by_key(|range| range.start);
+        let scanned = gaps(base_size, skipped.iter());
+        let bytes: usize = scanned.iter().map(ExactSizeIterator::len).sum();
+        let spacing = (bytes as u64 / MAX_ANCHORS).max(MIN_ANCHOR_SPACING);
         let mut anchors = Vec::new();
-        scan(base, base_size, spacing, |key, offset| anchors.push(key_bits(key) | offset))?;
+        for range in scanned {
+            scan(base, range, spacing, |key, offset| anchors.push(key_bits(key) | offset))?;
+        }
         anchors.sort_unstable();
         anchors.shrink_to_fit();
-        Ok(Self { anchors, spacing, base_size })
+        Ok(Self { anchors, spacing, base_size, shared })
+    }
+
+    /// Returns where the base has this range of the target, if it lies within a shared part.
+    pub(crate) fn find_shared(&self, range: Range<usize>) -> Option<Range<usize>> {
+        let (part, in_base) = self.shared.get(self.shared.partition_point(|(part, _)| part.end < range.end))?;
+        let start = in_base + range.start.checked_sub(part.start)?;
+        Some(start..start + range.len())
     }
 
     pub(crate) fn base_size(&self) -> usize {
@@ -111,7 +143,7 @@ impl Sketch {
     /// If it cannot be read.
     pub fn build(file: &dyn Base, size: usize) -> io::Result<Self> {
         let mut keys = BTreeSet::new();
-        scan(file, size, MIN_ANCHOR_SPACING, |key, _| {
+        scan(file, 0..size, MIN_ANCHOR_SPACING, |key, _| {
             keys.insert(key);
             if keys.len() > SKETCH_KEYS {
                 keys.pop_last();
@@ -126,11 +158,11 @@ impl Sketch {
     }
 }
 
-/// Calls `found` with the key and offset of each anchor of a file.
-fn scan(file: &dyn Base, size: usize, spacing: u64, mut found: impl FnMut(u32, usize)) -> io::Result<()> {
+/// Calls `found` with the key and offset of each anchor in a range of a file.
+fn scan(file: &dyn Base, range: Range<usize>, spacing: u64, mut found: impl FnMut(u32, usize)) -> io::Result<()> {
     let mut buffer = vec![0; PIECE_BYTES];
-    for start in (0..size).step_by(PIECE_BYTES) {
-        let chunk = &mut buffer[..PIECE_BYTES.min(size - start)];
+    for start in range.clone().step_by(PIECE_BYTES) {
+        let chunk = &mut buffer[..PIECE_BYTES.min(range.end - start)];
         file.read_into(chunk, start as u64)?;
         find_anchors(chunk, spacing, |key, offset| found(key, start + offset));
     }

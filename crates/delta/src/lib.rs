@@ -11,14 +11,16 @@ mod align;
 mod decode;
 mod encode;
 mod index;
+mod part;
 mod piece;
 mod signature;
 mod upload;
 
-pub use decode::{DecodeError, decode, decode_upload};
+pub use decode::{DecodeError, Output, decode, decode_upload};
 pub use encode::{encode_piece, encode_plain_piece, trim_piece};
 pub use index::{Index, Sketch};
-pub use signature::{Part, Signature};
+pub use part::Part;
+pub use signature::Signature;
 pub use upload::encode_upload;
 
 use std::fs::File;

@@ -7,7 +7,8 @@
 //! The numbers are big-endian. An entry stands for a whole [`Part`] that the target has too, or for a chunk of the rest.
 
 use crate::index::GEAR;
-use crate::{Base, PIECE_BYTES};
+use crate::part::gaps;
+use crate::{Base, PIECE_BYTES, Part};
 use sha2::{Digest as _, Sha256};
 use std::io;
 use std::ops::Range;
@@ -21,13 +22,6 @@ const MAX_SPACING: usize = 64 * 1024;
 /// Bounds a signature to 13 MiB. Any further chunks are left out.
 const MAX_ENTRIES: usize = 1 << 20;
 const ENTRY_BYTES: usize = 13;
-
-/// A large range whose digest is known without reading it, such as a file in an archive.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
-    pub sha256: [u8; 32],
-    pub range: Range<usize>,
-}
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Signature {
@@ -116,18 +110,6 @@ impl Signature {
         let neighbours = self.entries.get(next).into_iter().chain(self.entries[..next].last());
         neighbours.copied().find(|entry| entry.0 == hash).map(|(_, offset)| offset)
     }
-}
-
-/// Returns the ranges of a file that lie between `covered`, which are ordered by their start and may be nested.
-pub(crate) fn gaps<'a>(size: usize, covered: impl Iterator<Item = &'a Range<usize>>) -> Vec<Range<usize>> {
-    let (mut gaps, mut position) = (Vec::new(), 0);
-    for range in covered {
-        gaps.push(position..range.start.min(size));
-        position = position.max(range.end);
-    }
-    gaps.push(position..size);
-    gaps.retain(|gap| !gap.is_empty());
-    gaps
 }
 
 fn short_hash(sha256: &[u8; 32]) -> u64 {

@@ -125,3 +125,23 @@ fn offsets_beyond_4_gib_survive_and_smaller_ones_keep_the_released_header() {
         assert_eq!((read.start, read.ranges, bytes.len()), (start, header.ranges, header_bytes));
     }
 }
+
+#[test]
+fn only_the_ends_of_a_shared_part_are_read_from_the_base() {
+    struct Counted(Vec<u8>, std::cell::Cell<usize>);
+    impl Base for Counted {
+        fn read_into(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+            self.1.update(|bytes| bytes + buffer.len());
+            self.0.read_into(buffer, offset)
+        }
+    }
+    let layer = random(1, 16 << 20);
+    let part = |start| [Part { sha256: [7; 32], range: start..start + layer.len() }];
+    let base = Counted([&random(2, 500)[..], &layer, &random(3, 70_000)].concat(), 0.into());
+    let target = [&random(4, 900)[..], &layer, &random(3, 70_000)].concat();
+    let index = Index::with_parts(&base, base.0.len(), &part(500), &part(900)).unwrap();
+    let pieces = target.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES));
+    let difference = Vec::from_iter(pieces.flat_map(|(it, start)| encode_piece(&base, &index, start, it).unwrap()));
+    assert!(difference.len() < 3000 && base.1.get() < 8 << 20, "{} bytes, {:?} read", difference.len(), base.1);
+    assert!(rebuild(&difference, &base.0, 0).0 == target);
+}

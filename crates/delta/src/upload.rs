@@ -1,8 +1,8 @@
 //! Encodes a target against the [`Signature`] of a base.
 
 use crate::encode::frame;
+use crate::part::{self, gaps};
 use crate::piece::{Header, MAX_RANGES};
-use crate::signature::gaps;
 use crate::{Base, PIECE_BYTES, Part, Signature};
 use std::io::{self, Write};
 use std::ops::Range;
@@ -22,14 +22,7 @@ pub fn encode_upload(
     out: &mut dyn Write,
     on_progress: &mut dyn FnMut(usize),
 ) -> io::Result<()> {
-    let mut shared = Vec::<(Range<usize>, usize)>::new();
-    for part in parts {
-        if shared.last().is_none_or(|(last, _)| last.end <= part.range.start)
-            && let Some(in_base) = signature.find_part(part)
-        {
-            shared.push((part.range.clone(), in_base));
-        }
-    }
+    let shared = part::shared(parts, |part| signature.find_part(part));
     let mut copies = shared.clone();
     for gap in gaps(size, shared.iter().map(|(range, _)| range)) {
         copies.extend(signature.shared_ranges(target, gap)?);

@@ -2,6 +2,7 @@
 
 use super::{DeltaFiles, Deltas};
 use crate::resources::blobs::COMPRESSION_PERMITS;
+use longshore_archive::parts;
 use longshore_delta::{Index, PIECE_BYTES, encode_piece, encode_plain_piece, trim_piece};
 use longshore_spawn::spawn_blocking;
 use std::fs::{self, File};
@@ -75,6 +76,13 @@ impl Pair {
     /// The end of the piece that contains `offset`.
     pub(super) fn piece_end(&self, offset: u64) -> u64 {
         (offset + 1).next_multiple_of(PIECE_BYTES as u64).min(self.target_size())
+    }
+
+    /// Blocks.
+    fn build_index(&self) -> io::Result<Index> {
+        // A binary has no parts.
+        let [of_base, of_target] = [&self.base, &self.target].map(|file| parts::list(file).map(|(_, parts)| parts));
+        Index::with_parts(&self.base, self.base_size, &of_base.unwrap_or_default(), &of_target.unwrap_or_default())
     }
 
     /// Reads the target from `offset` to the end of that piece. Blocks.
@@ -163,7 +171,7 @@ impl<'a> PieceReader<'a> {
             None => {
                 let pair = Arc::clone(&self.pair);
                 let _permit = INDEX_PERMITS.acquire().await;
-                Arc::new(spawn_blocking(move || Index::build(&pair.base, pair.base_size)).await??)
+                Arc::new(spawn_blocking(move || pair.build_index()).await??)
             }
         };
         *shared = Arc::downgrade(&index);

@@ -50,14 +50,12 @@ impl Proxies {
         let (target, _) = self.local_archive(request.content.digest).await?;
         let _permit = self.transfer_permits.acquire().await;
         let blobs = &self.options.blobs;
-        let candidates = rank_bases(&self.state(), request);
-        for base_digest in candidates {
-            if blobs.verify(base_digest).await.is_some() {
-                let files = DeltaFiles { base_digest, base: &blobs.path(&base_digest), target: &target };
-                return deltas.send(files, request, stream).await;
-            }
-        }
-        Err(Failure::new(Code::NotFound, "this control node has no version of the app that the worker has"))
+        // The base is not hashed. Where it is damaged, the worker's differs, and the worker asks for that piece without it.
+        let base_digest =
+            rank_bases(&self.state(), request).into_iter().find(|digest| blobs.contains(digest)).ok_or_else(|| {
+                Failure::new(Code::NotFound, "this control node has no version of the app that the worker has")
+            })?;
+        deltas.send(DeltaFiles { base_digest, base: &blobs.path(&base_digest), target: &target }, request, stream).await
     }
 
     /// Makes the worker download an archive. Also succeeds while the download is still in progress: the proxy repeats
