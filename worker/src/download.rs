@@ -12,6 +12,7 @@ mod decompress;
 mod difference;
 mod locks;
 mod meter;
+mod reference;
 mod spool;
 
 pub(crate) use difference::LocalBase;
@@ -20,7 +21,9 @@ pub(crate) use spool::{PartialDownload, Spool};
 
 use crate::budget::Budget;
 use crate::socket::CurrentSession;
+use bytes::Bytes;
 use decompress::decompress;
+use futures_util::{Stream, TryStreamExt as _};
 use longshore_archive::{Hashing, Limits};
 use longshore_transport::{Session, stream_failure};
 use longshore_wire::file::{FileContent, FileGet};
@@ -30,10 +33,11 @@ use std::io::{self, BufReader, Seek as _, SeekFrom};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
+use tokio_util::io::ReaderStream;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A download fails after this many consecutive attempts without progress.
@@ -158,7 +162,8 @@ impl Downloader {
         let compressed = self.meter.count(source.digest(), session.open(class::FILE_GET_ZSTD, request).await?);
         let stream =
             timeout(STALL_TIMEOUT, decompress(compressed)).await.map_err(stall_failure)?.map_err(read_failure)?;
-        copy_to_file(stream, file, offset, source.size()).await
+        let chunks = ReaderStream::with_capacity(stream, BUFFER_BYTES).map_ok(|bytes| Chunk { hole: 0, bytes });
+        copy_to_file(chunks, file, offset, source.size()).await
     }
 
     /// Returns what to request over `session`, with this worker's rate limit.
@@ -178,32 +183,38 @@ impl Downloader {
     }
 }
 
+/// The next bytes of a download, and the size of the hole before them.
+struct Chunk {
+    hole: u64,
+    bytes: Bytes,
+}
+
 /// Copies a stream into a file, starting at `offset`.
 async fn copy_to_file(
-    mut stream: impl AsyncRead + Unpin,
+    mut chunks: impl Stream<Item = io::Result<Chunk>> + Unpin,
     file: &File,
     mut offset: u64,
     size: Option<u64>,
 ) -> Result<(), Failure> {
     let mut out = tokio::fs::File::from_std(file.try_clone().map_err(disk_failure)?);
     out.seek(SeekFrom::Start(offset)).await.map_err(disk_failure)?;
-    let mut buffer = vec![0; BUFFER_BYTES];
     let max_bytes = size.unwrap_or(Limits::default().max_bytes);
     let copy = async {
         loop {
-            let count =
-                timeout(STALL_TIMEOUT, stream.read(&mut buffer)).await.map_err(stall_failure)?.map_err(read_failure)?;
-            offset += count as u64;
-            if offset > max_bytes || (count == 0 && size.is_some_and(|size| offset < size)) {
+            let chunk =
+                timeout(STALL_TIMEOUT, chunks.try_next()).await.map_err(stall_failure)?.map_err(read_failure)?;
+            offset += chunk.as_ref().map_or(0, |chunk| chunk.hole + chunk.bytes.len() as u64);
+            if offset > max_bytes || (chunk.is_none() && size.is_some_and(|size| offset < size)) {
                 return Err(Failure::new(
                     Code::Corrupt,
                     "the download's size differs from the announced size; send the file again",
                 ));
             }
-            if count == 0 {
-                return Ok(());
+            let Some(Chunk { hole, bytes }) = chunk else { return Ok(()) };
+            if hole > 0 {
+                out.seek(SeekFrom::Start(offset - bytes.len() as u64)).await.map_err(disk_failure)?;
             }
-            out.write_all(&buffer[..count]).await.map_err(disk_failure)?;
+            out.write_all(&bytes).await.map_err(disk_failure)?;
         }
     };
     let copy_result = copy.await;

@@ -2,7 +2,15 @@
 
 use longshore_wire::Digest;
 use sha2::{Digest as _, Sha256};
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, Read, Write};
+
+/// With `io::copy`'s own 8 KiB, the system calls take longer than the hashing.
+const BUFFER_BYTES: u64 = 256 * 1024;
+
+/// Prepares a reader of about `size` bytes for `io::copy`.
+pub(crate) fn buffered<R: Read>(reader: R, size: u64) -> BufReader<R> {
+    BufReader::with_capacity(size.saturating_add(1).min(BUFFER_BYTES) as usize, reader)
+}
 
 /// A reader or writer that hashes and counts the bytes that pass through it.
 pub struct Hashing<T> {

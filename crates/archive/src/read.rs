@@ -1,5 +1,6 @@
 //! Reads an archive with the `tar` crate, and validates it while streaming.
 
+use crate::digest::buffered;
 use crate::input::CheckedReader;
 use crate::template::FileLabels;
 use crate::{ArchiveError, Hashing, manifest, path, sniff};
@@ -180,9 +181,9 @@ fn read_manifest(mut entry: Entry<'_, impl Read>, limits: &Limits) -> Result<(Ma
 }
 
 /// Copies an entry's content to `out`, and verifies its SHA-256 against the manifest.
-fn copy(mut entry: impl Read, file: &FileEntry, out: impl Write) -> Result<(), ArchiveError> {
+fn copy(entry: impl Read, file: &FileEntry, out: impl Write) -> Result<(), ArchiveError> {
     let mut out = Hashing::new(out);
-    io::copy(&mut entry, &mut out).map_err(|source| ArchiveError::io(&file.path, source))?;
+    io::copy(&mut buffered(entry, file.size), &mut out).map_err(|source| ArchiveError::io(&file.path, source))?;
     let (actual, _) = out.finish();
     if actual == file.sha256 {
         return Ok(());

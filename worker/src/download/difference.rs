@@ -3,11 +3,11 @@
 //! The rebuilt bytes are appended to the same file as those of a whole download, so either can continue the other.
 
 use super::{
-    BUFFER_BYTES, DownloadSource, Downloader, MAX_ATTEMPTS_WITHOUT_PROGRESS, RETRY_DELAY, STALL_TIMEOUT, copy_to_file,
-    file_digest, file_len, is_retryable, read_failure, stall_failure,
+    BUFFER_BYTES, Chunk, DownloadSource, Downloader, MAX_ATTEMPTS_WITHOUT_PROGRESS, RETRY_DELAY, STALL_TIMEOUT,
+    copy_to_file, file_digest, file_len, is_retryable, read_failure, reference, stall_failure,
 };
 use bytes::Bytes;
-use longshore_delta::{Base, DecodeError, decode};
+use longshore_delta::{Base, DecodeError, Output, PIECE_BYTES, decode};
 use longshore_spawn::spawn_blocking;
 use longshore_wire::file::DeltaGet;
 use longshore_wire::{Code, Digest, Failure, class, encode};
@@ -18,7 +18,6 @@ use tokio::io::AsyncReadExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
-use tokio_util::io::StreamReader;
 
 /// A piece whose base is damaged is requested without it. After this many the rest is downloaded whole, because each
 /// costs a new stream, and the data that was in flight.
@@ -33,13 +32,15 @@ pub(crate) struct LocalBase {
     pub(crate) path: PathBuf,
     /// Opens `path`. Blocks.
     pub(crate) open: fn(PathBuf) -> io::Result<Box<dyn Base>>,
+    /// Whether it cannot be evicted, so that the download may [refer](reference) to it.
+    pub(crate) is_in_use: bool,
 }
 
 impl LocalBase {
     /// Hashes a file that is a base as it is. Returns `None` if it is unreadable. Blocks.
     pub(crate) fn file(path: PathBuf) -> Option<Self> {
         let digest = file_digest(&File::open(&path).ok()?).ok()?;
-        Some(Self { digest, path, open: |path| Ok(Box::new(File::open(path)?)) })
+        Some(Self { digest, path, open: |path| Ok(Box::new(File::open(path)?)), is_in_use: false })
     }
 }
 
@@ -130,9 +131,9 @@ impl Downloader {
         let base = bases.iter().find(|base| base.digest == chosen).ok_or_else(unknown)?.clone();
         // The decoder never touches the file, so that nothing is written after this future is dropped.
         let (sender, mut receiver) = mpsc::channel(QUEUED_BUFFERS);
-        let decoder = spawn_blocking(move || rebuild(Box::new(stream), base, offset, &sender));
+        let decoder = spawn_blocking(move || rebuild(Box::new(stream), base, (source.digest(), offset), &sender));
         let rebuilt = futures_util::stream::poll_fn(move |context| receiver.poll_recv(context));
-        let copied = copy_to_file(StreamReader::new(rebuilt), file, offset, source.size()).await;
+        let copied = copy_to_file(rebuilt, file, offset, source.size()).await;
         match decoder.await.map_err(|_| Failure::new(Code::Internal, "the decoder panicked"))? {
             Ok(Outcome::Complete) => copied.map(|()| Outcome::Complete),
             // The copy has failed first, and its failure says why.
@@ -149,18 +150,23 @@ impl Downloader {
 }
 
 type Stream = Box<dyn tokio::io::AsyncRead + Unpin + Send>;
-type RebuiltSender = mpsc::Sender<io::Result<Bytes>>;
+type RebuiltSender = mpsc::Sender<io::Result<Chunk>>;
 
 /// Decodes a stream into `output`, which ends with an error unless the target is complete. Blocks.
-fn rebuild(stream: Stream, base: LocalBase, offset: u64, output: &RebuiltSender) -> Result<Outcome, DecodeError> {
+fn rebuild(
+    stream: Stream,
+    base: LocalBase,
+    (digest, offset): (Digest, u64),
+    output: &RebuiltSender,
+) -> Result<Outcome, DecodeError> {
     let input = BufReader::new(BlockingInput { stream, output });
-    let outcome =
-        match (base.open)(base.path).map(|opened| decode(input, &*opened, offset, &mut BlockingOutput(output))) {
-            Ok(Ok(())) => return Ok(Outcome::Complete),
-            Ok(Err(DecodeError::DamagedBase)) => Ok(Outcome::DamagedPiece),
-            Ok(Err(error)) => Err(error),
-            Err(_) => Ok(Outcome::UnusableBase(base.digest)),
-        };
+    let mut out = BlockingOutput { output, offset, digest, lasting_base: base.is_in_use.then_some(base.digest) };
+    let outcome = match (base.open)(base.path).map(|opened| decode(input, &*opened, offset, &mut out)) {
+        Ok(Ok(())) => return Ok(Outcome::Complete),
+        Ok(Err(DecodeError::DamagedBase)) => Ok(Outcome::DamagedPiece),
+        Ok(Err(error)) => Err(error),
+        Err(_) => Ok(Outcome::UnusableBase(base.digest)),
+    };
     // A clean end would count as a wrong size, and discard the download.
     let _ = output.blocking_send(Err(io::Error::other("the difference is incomplete")));
     outcome
@@ -184,16 +190,40 @@ impl Read for BlockingInput<'_> {
     }
 }
 
-struct BlockingOutput<'a>(&'a RebuiltSender);
+struct BlockingOutput<'a> {
+    output: &'a RebuiltSender,
+    offset: u64,
+    /// Of the download.
+    digest: Digest,
+    /// Set if the download may refer to its base.
+    lasting_base: Option<Digest>,
+}
+
+impl BlockingOutput<'_> {
+    fn send(&mut self, hole: u64, bytes: Bytes) -> io::Result<()> {
+        self.offset += hole + bytes.len() as u64;
+        self.output.blocking_send(Ok(Chunk { hole, bytes })).map_err(|_| io::ErrorKind::WriteZero.into())
+    }
+}
 
 impl Write for BlockingOutput<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let bytes = &bytes[..bytes.len().min(BUFFER_BYTES)];
-        self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::WriteZero)?;
-        Ok(bytes.len())
+        self.send(0, Bytes::copy_from_slice(bytes)).map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+impl Output for BlockingOutput<'_> {
+    fn write_copy(&mut self, piece: &[u8], in_base: u64) -> io::Result<()> {
+        match self.lasting_base {
+            Some(base) if piece.len() == PIECE_BYTES && self.offset.is_multiple_of(PIECE_BYTES as u64) => {
+                self.send(reference::HOLE_BYTES, reference::encode(self.digest, base, in_base).into())
+            }
+            _ => self.write_all(piece),
+        }
     }
 }

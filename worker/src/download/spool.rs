@@ -1,7 +1,8 @@
 //! Partial downloads, which persist across restarts, and their disk space. Everything except [`Spool::claim`] is
 //! blocking.
 
-use super::{BUFFER_BYTES, DigestLocks, disk_failure};
+use super::reference::Resolver;
+use super::{BUFFER_BYTES, DigestLocks, LocalBase, disk_failure};
 use crate::budget::{Budget, Evictable, Kind, Purpose, list_dir};
 use crate::data_dir::create_private_dir;
 use longshore_archive::space::{Space, Usage};
@@ -10,7 +11,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -32,6 +33,7 @@ pub(crate) struct Spool {
 
 /// Exclusive access to one partial download. The file may not exist yet.
 pub(crate) struct PartialDownload {
+    key: Digest,
     path: PathBuf,
     _lock: OwnedMutexGuard<()>,
 }
@@ -46,12 +48,13 @@ impl Spool {
 
     /// Locks the partial download for `key`, waiting if it is in use.
     pub(crate) async fn claim(&self, key: Digest) -> PartialDownload {
-        PartialDownload { _lock: self.locks.get(key).lock_owned().await, path: self.dir.join(key.to_string()) }
+        PartialDownload { key, _lock: self.locks.get(key).lock_owned().await, path: self.dir.join(key.to_string()) }
     }
 
     /// Locks the partial download for `key`, or returns `None` if it is in use.
     pub(crate) fn try_claim(&self, key: Digest) -> Option<PartialDownload> {
         Some(PartialDownload {
+            key,
             _lock: self.locks.get(key).try_lock_owned().ok()?,
             path: self.dir.join(key.to_string()),
         })
@@ -114,9 +117,19 @@ impl PartialDownload {
         self.path().and_then(open).map_err(disk_failure)
     }
 
-    /// Returns a reader over the complete download, for a caller that writes `needed` to the same disk. If there is
-    /// not enough space for both, the download is discarded and its space is freed as it is read.
-    pub(crate) fn reader(&self, mut needed: Usage, budget: &Budget) -> Result<impl Read + use<>, Failure> {
+    /// Returns a reader over the download, which may refer to these bases.
+    pub(crate) fn content(&self, bases: Vec<LocalBase>) -> Result<impl Read + use<>, Failure> {
+        Ok(SpoolReader { file: self.open()?, resolver: Resolver::new(self.key, bases), offset: 0, punch_holes: false })
+    }
+
+    /// Like [`Self::content`], for a caller that writes `needed` to the same disk. If there is not enough space for both,
+    /// the download is discarded and its space is freed as it is read.
+    pub(crate) fn reader(
+        &self,
+        bases: Vec<LocalBase>,
+        mut needed: Usage,
+        budget: &Budget,
+    ) -> Result<impl Read + use<>, Failure> {
         let file = self.open()?;
         let size = file.metadata().map_err(disk_failure)?.len();
         let is_tight = Space::of(&file).map_err(disk_failure)?.shortfall(needed).bytes > 0;
@@ -128,7 +141,10 @@ impl PartialDownload {
         if punch_holes {
             self.discard();
         }
-        Ok(BufReader::with_capacity(BUFFER_BYTES, SpoolReader { file, offset: 0, punch_holes }))
+        Ok(BufReader::with_capacity(
+            BUFFER_BYTES,
+            SpoolReader { file, resolver: Resolver::new(self.key, bases), offset: 0, punch_holes },
+        ))
     }
 
     /// Deletes the partially downloaded file.
@@ -152,6 +168,7 @@ impl Drop for PartialDownload {
 /// Reads a download, optionally freeing the disk space of the bytes that it has read.
 struct SpoolReader {
     file: File,
+    resolver: Resolver,
     offset: u64,
     /// Whether to free the disk blocks of the bytes that have been read.
     punch_holes: bool,
@@ -159,7 +176,7 @@ struct SpoolReader {
 
 impl Read for SpoolReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.file.read_at(buffer, self.offset)?;
+        let count = self.resolver.read_at(&self.file, buffer, self.offset)?;
         if self.punch_holes && count > 0 {
             fallocate(&self.file, PUNCH_HOLE_FLAGS, self.offset, count as u64)?;
         }

@@ -70,7 +70,7 @@ impl UpgradeHandler {
                 with_progress(self.download(content, size, &file), &file, output).await?;
                 let mut binary = incoming.file.try_clone().await.map_err(disk_failure)?.into_std().await;
                 run_blocking(move || {
-                    std::io::copy(&mut partial.reader(Usage::file(size), &budget)?, &mut binary)
+                    std::io::copy(&mut partial.reader(Vec::new(), Usage::file(size), &budget)?, &mut binary)
                         .map_err(disk_failure)?;
                     partial.discard();
                     Ok(())

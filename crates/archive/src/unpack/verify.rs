@@ -2,6 +2,7 @@
 
 use super::{StagingDir, remove};
 use crate::compose::IMAGES_DIR;
+use crate::digest::buffered;
 use crate::manifest::{self, is_empty_marker};
 use crate::{ArchiveError, Hashing, Limits};
 use longshore_wire::Digest;
@@ -15,6 +16,26 @@ use std::path::Path;
 /// A hash of file metadata, which changes when a file of an unpacked archive is written, replaced or removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint(u64);
+
+impl Fingerprint {
+    /// Reads the metadata of the manifest's files in `dir`.
+    pub fn of(dir: &Path, files: &[FileEntry]) -> Self {
+        let mut hasher = DefaultHasher::new();
+        for file in files.iter().filter(|file| is_constant(file)) {
+            let path = dir.join(&file.path);
+            let metadata = path.symlink_metadata().ok();
+            let identity = metadata.map(|stat| (stat.ino(), stat.len(), stat.mode(), stat.ctime(), stat.ctime_nsec()));
+            identity.hash(&mut hasher);
+            (is_empty_marker(file) && path.parent().is_some_and(Path::is_dir)).hash(&mut hasher);
+        }
+        Self(hasher.finish())
+    }
+}
+
+/// Python running as root rewrites its bytecode cache regardless of permissions.
+fn is_constant(file: &FileEntry) -> bool {
+    !file.path.contains("__pycache__/")
+}
 
 /// Compares an unpacked archive with its manifest. File contents are not read if the fingerprint equals `known`.
 /// Extra files are ignored.
@@ -50,17 +71,8 @@ fn verify_where(
         .map_err(|source| classify_error(MANIFEST_NAME, source))?;
     let mut files = manifest::parse(&json, limits)?.files;
     drop(json);
-    // Python running as root rewrites its bytecode cache regardless of permissions.
-    files.retain(|file| is_checked(file) && !file.path.contains("__pycache__/"));
-    let mut hasher = DefaultHasher::new();
-    for file in &files {
-        let path = dir.join(&file.path);
-        let metadata = path.symlink_metadata().ok();
-        let identity = metadata.map(|stat| (stat.ino(), stat.len(), stat.mode(), stat.ctime(), stat.ctime_nsec()));
-        identity.hash(&mut hasher);
-        (is_empty_marker(file) && path.parent().is_some_and(Path::is_dir)).hash(&mut hasher);
-    }
-    let fingerprint = Fingerprint(hasher.finish());
+    files.retain(|file| is_checked(file) && is_constant(file));
+    let fingerprint = Fingerprint::of(dir, &files);
     if known != Some(fingerprint) {
         files
             .iter()
@@ -103,15 +115,15 @@ pub(super) fn verify_file(dir: &Path, file: &FileEntry) -> io::Result<()> {
         metadata.is_file()
             && metadata.len() == file.size
             && metadata.mode() & required_mode == required_mode
-            && hash_file(&path)? == file.sha256
+            && hash_file(&path, file.size)? == file.sha256
     };
     if is_same { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
-fn hash_file(path: &Path) -> io::Result<Digest> {
-    let mut reader = Hashing::new(File::open(path)?);
-    io::copy(&mut reader, &mut io::sink())?;
-    Ok(reader.finish().0)
+fn hash_file(path: &Path, size: u64) -> io::Result<Digest> {
+    let mut hash = Hashing::new(io::sink());
+    io::copy(&mut buffered(File::open(path)?, size), &mut hash)?;
+    Ok(hash.finish().0)
 }
 
 /// Moves `path` from one tree into another, read-only tree. Nothing is synced: the next verification detects any loss.

@@ -30,7 +30,12 @@ impl Archives {
         let state = self.state();
         let mut digests = Vec::from_iter(cached.union(&state.running).copied());
         digests.sort_by_key(|digest| Reverse((state.running.contains(digest), state.last_used.get(digest))));
-        let base = |digest| LocalBase { digest, path: self.path(digest), open: UnpackedArchive::open };
+        let base = |digest| LocalBase {
+            digest,
+            path: self.path(digest),
+            open: UnpackedArchive::open,
+            is_in_use: state.running.contains(&digest),
+        };
         digests.into_iter().take(MAX_OFFERED_BASES).map(base).collect()
     }
 

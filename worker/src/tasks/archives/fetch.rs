@@ -4,12 +4,9 @@ use super::Archives;
 use crate::clock::boot_ms;
 use crate::data_dir::create_traversable_dir;
 use crate::download::{DownloadSource, PartialDownload, disk_failure, file_digest, run_blocking};
-use longshore_archive::{ArchiveError, Limits, peek, repair, unpack, unpacked_size};
-
+use longshore_archive::{ArchiveError, Fingerprint, Limits, peek, repair, unpack, unpacked_size};
 use longshore_wire::{Code, Digest, Failure};
-
 use std::fs::File;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -185,12 +182,17 @@ impl Archives {
                 }
             }
         };
-        let needed = unpacked_size(&peek(&file, &limits).map_err(to_failure)?);
+        let bases = self.bases(digest);
+        let needed = unpacked_size(&peek(partial.content(bases.clone())?, &limits).map_err(to_failure)?);
         create_traversable_dir(&self.dir).map_err(disk_failure)?;
-        let reader = partial.reader(needed, &self.downloader.spool.budget)?;
+        let reader = partial.reader(bases, needed, &self.downloader.spool.budget)?;
         if dir.is_dir() {
             return repair(reader, digest, &limits, &dir).map_err(to_failure);
         }
-        unpack(reader, digest, &limits, &self.dir, &digest.to_string()).map(drop).map_err(to_failure)
+        let manifest = unpack(reader, digest, &limits, &self.dir, &digest.to_string()).map_err(to_failure)?;
+        // Every file has just been hashed, so the first start need not do that again.
+        let fingerprint = Fingerprint::of(&dir, &manifest.files);
+        self.state().verified.insert(digest, (fingerprint, Instant::now()));
+        Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::testing::pack_script;
 use bytes::Bytes;
-use longshore_delta::{Index, encode_piece};
+use longshore_delta::{Index, PIECE_BYTES, encode_piece};
 use longshore_spawn::TaskTracker;
 use longshore_transport::{AuthenticatedLink, Head, RejectAll, Session, SessionHandler, SessionOptions, Stream};
 use longshore_wire::file::{DeltaGet, FileGet};
@@ -75,8 +75,12 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
+        Self::with_script("echo hello")
+    }
+
+    fn with_script(script: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (digest, bytes) = pack_script("echo hello");
+        let (digest, bytes) = pack_script(script);
         fs::create_dir_all(dir.path().join("cache/.unfinished")).unwrap();
         fs::create_dir(dir.path().join("downloads")).unwrap();
         let size = bytes.len() as u64;
@@ -261,6 +265,34 @@ async fn download_is_whole_after_a_wrong_digest_a_lost_base_or_a_refusal() {
         }
         archives.fetch(fixture.digest, Some(fixture.size)).await.unwrap();
         assert_eq!(fixture.offsets(), [0], "{case}");
+    }
+}
+
+#[tokio::test]
+async fn unchanged_pieces_stay_in_a_running_base_and_are_downloaded_if_that_is_lost() {
+    let lines = String::from_iter((0..400_000).map(|number| format!("# {number}\n")));
+    for loses_base in [false, true] {
+        let fixture = Fixture::with_script(&format!("echo newer\n{lines}"));
+        let archives = fixture.start().await;
+        let (old, base) = pack_script(&format!("echo older\n{lines}"));
+        archives.insert(old, &base[..]).await.unwrap();
+        archives.set_running([old].into());
+        let index = Index::build(&base, base.len()).unwrap();
+        let pieces = fixture.owner.bytes.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES));
+        let difference = pieces.flat_map(|(content, start)| encode_piece(&base, &index, start, content).unwrap());
+        *fixture.owner.differences.lock().unwrap() = vec![difference.collect()];
+
+        let file = fs::File::create(fixture.partial_path()).unwrap();
+        let source = crate::download::DownloadSource::Archive(fixture.digest, Some(fixture.size));
+        assert!(archives.downloader.try_difference(source, archives.bases(fixture.digest), &file).await.unwrap());
+        assert_eq!(fs::read(fixture.partial_path()).unwrap()[PIECE_BYTES..][..4096], [0; 4096]);
+        if loses_base {
+            archives.remove(old).unwrap();
+        }
+        *fixture.owner.differences.lock().unwrap() = vec![Vec::new()];
+        archives.fetch(fixture.digest, Some(fixture.size)).await.unwrap();
+        assert!(longshore_archive::verify(&archives.path(fixture.digest), &Limits::default(), None).is_ok());
+        assert_eq!(fixture.offsets().contains(&0), loses_base);
     }
 }
 
