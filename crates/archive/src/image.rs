@@ -9,12 +9,14 @@
 //! These bytes must never change: an unchanged image must not make a new version of its app.
 
 mod files;
+mod partial;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use crate::Hashing;
 use crate::compose::items;
 use crate::data_tar::decompress;
+use crate::digest::buffered;
 use files::Files;
 use longshore_wire::Digest;
 use serde_json::{Value, json};
@@ -115,7 +117,7 @@ impl SavedImage {
 
     /// Returns the size of the layers as they were saved.
     pub fn size(&self) -> u64 {
-        self.distinct_layers().map(|layer| layer.size).sum()
+        distinct(&self.layers).map(|layer| layer.size).sum()
     }
 
     /// Estimates the room that a layer takes in an engine, where even a tiny file needs a whole block. Reads the layer.
@@ -134,11 +136,11 @@ impl SavedImage {
     /// Fails if a layer is not the one that the configuration names.
     pub fn write_normal(&self, out: impl Write + Seek, on_layer: &mut dyn FnMut(u64)) -> Result<(), ImageError> {
         let mut tar = self.write_head(out, &[])?;
-        for layer in self.distinct_layers() {
+        for layer in distinct(&self.layers) {
             let mut header = header(0);
             let mut entry = tar.append_writer(&mut header, layer.file_name())?;
             let mut content = Hashing::new(decompress(self.files.open(&layer.path)?)?);
-            match io::copy(&mut content, &mut entry) {
+            match io::copy(&mut buffered(&mut content, u64::MAX), &mut entry) {
                 Ok(_) if content.finish().0 == layer.diff_id => entry.finish()?,
                 Err(error) if error.raw_os_error().is_some() => return Err(error.into()),
                 _ => return Err(ImageError::DamagedLayer(layer.diff_id)),
@@ -155,10 +157,14 @@ impl SavedImage {
     /// Fails if reading or writing does.
     pub fn write_as_saved(&self, out: impl Write, names: &[&str]) -> Result<(), ImageError> {
         let mut tar = self.write_head(out, names)?;
-        for layer in self.distinct_layers() {
-            tar.append_data(&mut header(layer.size), layer.file_name(), self.files.open(&layer.path)?)?;
+        for layer in distinct(&self.layers) {
+            self.append_as_saved(&mut tar, &layer.file_name(), layer)?;
         }
         Ok(tar.into_inner()?.flush()?)
+    }
+
+    fn append_as_saved(&self, tar: &mut Builder<impl Write>, path: &str, layer: &Layer) -> Result<(), ImageError> {
+        Ok(tar.append_data(&mut header(layer.size), path, buffered(self.files.open(&layer.path)?, layer.size))?)
     }
 
     fn write_head<W: Write>(&self, out: W, names: &[&str]) -> io::Result<Builder<W>> {
@@ -171,11 +177,11 @@ impl SavedImage {
         }
         Ok(tar)
     }
+}
 
-    fn distinct_layers(&self) -> impl Iterator<Item = &Layer> {
-        let mut seen = BTreeSet::new();
-        self.layers.iter().filter(move |layer| seen.insert(layer.diff_id))
-    }
+fn distinct(layers: &[Layer]) -> impl Iterator<Item = &Layer> {
+    let mut seen = BTreeSet::new();
+    layers.iter().filter(move |layer| seen.insert(layer.diff_id))
 }
 
 impl Layer {

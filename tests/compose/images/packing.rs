@@ -191,3 +191,23 @@ fn a_local_build_is_packed_anew_and_the_image_of_one_site_is_kept() {
     assert_eq!(fleet.exec("db", "echo $BUILD"), "second");
     fleet.stop();
 }
+
+#[test]
+fn the_engine_gets_only_the_layers_that_it_lacks_and_the_image_survives_a_prune() {
+    let Some(fleet) = Fleet::start() else { return };
+    let packer = Engine::second();
+    // The site has the base layer in a compression of its own, so the first load cannot do without it.
+    packer.shell("tar -cf layer.tar -C root .; docker import layer.tar box:1");
+    fleet.engine.shell(&format!("gzip -2 < {}/layer.tar | docker import - other:1", packer.dir.path().display()));
+    let project = ("compose.yaml", "services:\n  web: {build: ., init: true}\n");
+    for page in ["one", "two", "three"] {
+        assert_applied(fleet.apply_with(&packer, &[DOCKERFILE, project, ("page", page)], &[]), true, &[]);
+        assert_eq!(fleet.exec("web", "cat /page"), page);
+        let image = format!("$(docker inspect -f '{{{{.Image}}}}' {})", fleet.container("web"));
+        let check =
+            format!("docker image prune -af >&2; docker save {image} > /dev/null; docker run --rm {image} cat /page");
+        assert_eq!(fleet.engine.shell(&check), page);
+    }
+    fleet.worker.wait_log(&["loaded only the new layers", "reused_layers=1"]);
+    fleet.stop();
+}

@@ -91,3 +91,16 @@ fn each_tiny_file_needs_a_block_when_it_is_unpacked() {
     let saved = SavedImage::open(tar(&classic("arm64", gzip(&layer.into_inner().unwrap()))), "arm64").unwrap();
     assert_eq!(saved.unpacked_size(&saved.layers[0]), 100 * 4096);
 }
+
+#[test]
+fn a_partial_image_lacks_only_the_layers_that_the_engine_has_at_their_place() {
+    let saved = SavedImage::open(tar(&classic("arm64", LAYER.into())), "arm64").unwrap();
+    let reopen = |present| {
+        let file = tempfile::tempfile().unwrap();
+        saved.write_partial(&file, "web:2", present).unwrap();
+        normalize(file)
+    };
+    // The second layer equals the first.
+    assert!(reopen(1).unwrap() == normalize(tar(&classic("arm64", LAYER.into()))).unwrap());
+    assert!(matches!(reopen(2), Err(ImageError::Incomplete(_))));
+}

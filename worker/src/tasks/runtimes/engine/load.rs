@@ -7,7 +7,7 @@ use longshore_archive::image::{ImageError, OWN_ARCHITECTURE, SavedImage};
 use longshore_spawn::spawn_blocking;
 use serde_json::{Value, json};
 use std::fs::File;
-use std::io::{self, BufWriter};
+use std::io::{self, BufWriter, PipeWriter};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,7 +42,7 @@ pub(crate) async fn load(engine: &Engine, archive: &Path, file: &str, progress: 
         engine.tag(id, &name).await?;
         return Ok(name);
     }
-    // The engine first stores the whole file, and then unpacks the layers that it lacks.
+    // At worst the engine first stores the whole file, and then unpacks the layers that it lacks.
     let shared = present.iter().map(|image| count_shared_layers(image, &saved.config)).max().unwrap_or(0);
     let measure = move || (saved.layers[shared..].iter().map(|layer| saved.unpacked_size(layer)).sum::<u64>(), saved);
     let (unpacked, saved) = spawn_blocking(measure).await.map_err(io::Error::other)?;
@@ -50,7 +50,13 @@ pub(crate) async fn load(engine: &Engine, archive: &Path, file: &str, progress: 
     // The containerd image store names an image before it unpacks it, so only a finished load gives the final name.
     let loading = loading_tag(&name);
     let load = async {
-        send(engine, saved, loading.clone(), progress).await?;
+        let saved = Arc::new(saved);
+        if shared > 0 && load_partial(engine, &saved, &loading, shared, progress).await? {
+            tracing::info!(file, reused_layers = shared, "loaded only the new layers of an image");
+        } else {
+            let name = loading.clone();
+            send(engine, move |out| saved.write_as_saved(out, &[&name]), progress).await?;
+        }
         // Another task may have loaded the same file, and removed that name.
         if let Err(error) = engine.tag(&loading, &name).await
             && engine.image(&name).await.is_err()
@@ -65,10 +71,35 @@ pub(crate) async fn load(engine: &Engine, archive: &Path, file: &str, progress: 
     Ok(name)
 }
 
-async fn send(engine: &Engine, saved: SavedImage, name: String, progress: &AtomicU64) -> Result<(), Error> {
+/// Loads an image without its first `shared` layers. Returns false if the engine needs them: it may have them in another
+/// compression, a prune may have removed them just now, and Podman takes only whole files.
+async fn load_partial(
+    engine: &Engine,
+    saved: &Arc<SavedImage>,
+    name: &str,
+    shared: usize,
+    progress: &AtomicU64,
+) -> Result<bool, Error> {
+    let (image, tag) = (Arc::clone(saved), name.to_owned());
+    if let Err(error) = send(engine, move |out| image.write_partial(out, &tag, shared), progress).await {
+        tracing::debug!(%error, "the engine has refused an image without its first layers");
+    } else if let Ok(loaded) = engine.get(&format!("/images/{name}/json?manifests=true")).call().await
+        && is_equal(&loaded, &saved.config)
+        // The containerd image store reports success even if blobs are missing.
+        && elements(&loaded["Manifests"]).iter().all(|manifest| manifest["Available"] == true)
+    {
+        return Ok(true);
+    }
+    engine.delete(&format!("/images/{name}")).await.map(|()| false)
+}
+
+async fn send(
+    engine: &Engine,
+    write: impl FnOnce(BufWriter<PipeWriter>) -> Result<(), ImageError> + Send + 'static,
+    progress: &AtomicU64,
+) -> Result<(), Error> {
     let (reader, writer) = io::pipe()?;
-    let writing =
-        spawn_blocking(move || saved.write_as_saved(BufWriter::with_capacity(PIPE_BUFFER_BYTES, writer), &[&name]));
+    let writing = spawn_blocking(move || write(BufWriter::with_capacity(PIPE_BUFFER_BYTES, writer)));
     let sent = Arc::new(Notify::new());
     let on_read = Arc::clone(&sent);
     let body = InspectReader::new(Receiver::from_owned_fd(reader.into())?, move |_| on_read.notify_one());
