@@ -121,12 +121,13 @@ impl Blobs {
     pub(crate) async fn store(&self, reader: impl AsyncRead + Unpin) -> Result<Inspection, Failure> {
         let (incoming, _) = self.upload("archive").receive(reader, self.incoming_path(), |_| Ok(())).await?;
         let blobs = self.clone();
-        let verify_task = longshore_spawn::spawn_blocking(move || blobs.inspect_and_commit(&incoming, None));
+        let verify_task =
+            longshore_spawn::spawn_blocking(move || blobs.commit_inspected(&incoming, blobs.inspect(&incoming, None)?));
         verify_task.await.map_err(|_| Failure::new(Code::Internal, "archive inspection panicked"))?
     }
 
-    /// Stores a received archive, if it is valid and, where `app` is given, belongs to that. Blocks.
-    fn inspect_and_commit(&self, incoming: &TempFile, app: Option<&str>) -> Result<Inspection, Failure> {
+    /// Checks that a received archive is valid and, where `app` is given, belongs to that. Blocks.
+    fn inspect(&self, incoming: &TempFile, app: Option<&str>) -> Result<Inspection, Failure> {
         let path = incoming.path();
         let file = fs::File::open(path).map_err(|error| disk_failure(path, &error))?;
         let inspection = inspect(io::BufReader::with_capacity(CHUNK_BYTES, &file), &self.inner.limits)
@@ -134,9 +135,15 @@ impl Blobs {
         if let Some(app) = app.filter(|app| *app != inspection.manifest.name) {
             return Err(Failure::new(Code::Invalid, format!("archive rejected: it is not a version of '{app}'")));
         }
+        Ok(inspection)
+    }
+
+    /// Blocks.
+    fn commit_inspected(&self, incoming: &TempFile, inspection: Inspection) -> Result<Inspection, Failure> {
         self.commit(incoming, inspection.digest)?;
         // The inspection has just hashed this file, so the first download need not wait for that again.
-        self.record_verified(inspection.digest, &file.metadata().map_err(|error| disk_failure(path, &error))?);
+        let path = self.path(&inspection.digest);
+        self.record_verified(inspection.digest, &fs::metadata(&path).map_err(|error| disk_failure(&path, &error))?);
         Ok(inspection)
     }
 

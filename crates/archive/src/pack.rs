@@ -20,6 +20,7 @@ pub use compose::ProjectError;
 pub use pulls::{BaseImages, PullRequest};
 
 use crate::app_toml::{self, APP_TOML, AppToml};
+use crate::digest::buffered;
 use crate::parts::StoredImage;
 use crate::troy::{self, Libraries, MAIN_TROY};
 use crate::{ArchiveError, Hashing, Limits, layout, link, manifest, template, timetable};
@@ -39,15 +40,13 @@ use screen::Screen;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Seek, Write};
+use std::io::{self, BufRead as _, ErrorKind, Read, Seek, Write};
 use std::path::Path;
 use std::process::Command;
 
 /// File name prefix of an archive that is still being written. Such files are excluded, because the output may be
 /// inside the directory that is being packed.
 pub const TEMP_FILE_PREFIX: &str = ".longshore-pack-";
-/// Progress is reported after each file, and within a file after this many bytes.
-const PROGRESS_STEP_BYTES: u64 = 1 << 20;
 
 /// Options for [`pack`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -173,16 +172,24 @@ impl<'a> Meter<'a> {
         (self.on_progress)(self.progress);
     }
 
-    /// Copies `reader` to `out`, and counts the bytes as progress. Returns their digest and their number.
-    fn copy(&mut self, reader: impl Read, out: &mut impl Write) -> io::Result<(Digest, u64)> {
-        let mut reader = Hashing::new(reader);
-        loop {
-            let copied = io::copy(&mut (&mut reader).take(PROGRESS_STEP_BYTES), out)?;
-            self.add(copied);
-            if copied < PROGRESS_STEP_BYTES {
-                return Ok(reader.finish());
-            }
+    /// Copies about `size` bytes from `reader` to `out`, and counts them as progress. Returns their number.
+    fn copy(&mut self, reader: impl Read, size: u64, out: &mut impl Write) -> io::Result<u64> {
+        let (mut reader, mut total) = (buffered(reader, size), 0);
+        while let bytes @ [_, ..] = reader.fill_buf()? {
+            out.write_all(bytes)?;
+            let count = bytes.len();
+            reader.consume(count);
+            total += count as u64;
+            self.add(count as u64);
         }
+        Ok(total)
+    }
+
+    /// Like [`Meter::copy`], and also returns the digest.
+    fn copy_hashing(&mut self, reader: impl Read, size: u64, out: &mut impl Write) -> io::Result<(Digest, u64)> {
+        let mut reader = Hashing::new(reader);
+        self.copy(&mut reader, size, out)?;
+        Ok(reader.finish())
     }
 }
 
@@ -209,7 +216,7 @@ pub fn pack(dir: &Path, options: &PackOptions, out: &mut impl Write) -> Result<P
     Ok(report)
 }
 
-/// Like [`pack`], and calls `on_progress` at least once for each file. The first call follows the build command.
+/// Like [`pack`], and calls `on_progress` as it goes. The first call follows the build command.
 ///
 /// # Errors
 /// As [`pack`].
@@ -448,17 +455,19 @@ fn write_archive(
     for file in files {
         out.write_all(&layout::header(file).map_err(write_error)?).map_err(write_error)?;
         if let Some(text) = libraries.get(&file.path) {
-            meter.copy(text.as_bytes(), &mut out).map_err(write_error)?;
+            meter.copy(text.as_bytes(), file.size, &mut out).map_err(write_error)?;
         } else if file.path.starts_with(crate::compose::IMAGES_DIR) && omitted.contains(&file.sha256) {
             out.get_mut().seek_relative(file.size.cast_signed()).map_err(write_error)?;
             meter.add(file.size);
+        } else if let Some(image) = images.open(&file.path) {
+            // Its file has no name, so nothing has changed it.
+            image.and_then(|image| meter.copy(image, file.size, &mut out)).map_err(write_error)?;
         } else if layout::content_len(file) > 0 {
             let path = dir.join(&file.path);
             let file_error = |source| ArchiveError::io(path.display(), source);
             // Reading one extra byte is enough to detect that the file has grown.
-            let content =
-                images.open(&file.path).unwrap_or_else(|| File::open(&path)).map_err(file_error)?.take(file.size + 1);
-            if meter.copy(content, &mut out).map_err(file_error)?.0 != file.sha256 {
+            let content = File::open(&path).map_err(file_error)?.take(file.size + 1);
+            if meter.copy_hashing(content, file.size, &mut out).map_err(file_error)?.0 != file.sha256 {
                 return Err(ArchiveError::Changed(file.path.clone()));
             }
         }

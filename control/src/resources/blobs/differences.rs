@@ -155,8 +155,13 @@ impl Blobs {
         let write_failure = |error| disk_failure(incoming.path(), &error);
         let mut file = File::create_new(incoming.path()).map_err(write_failure)?;
         self.decode(&input, &*base, &mut file)?;
-        file.sync_all().map_err(write_failure)?;
-        Ok(Rebuilt::Stored(Box::new(self.inspect_and_commit(&incoming, Some(&difference.app))?)))
+        // The disk writes while the CPU hashes.
+        let inspection = std::thread::scope(|scope| {
+            let syncing = scope.spawn(|| file.sync_all());
+            let inspection = self.inspect(&incoming, Some(&difference.app));
+            syncing.join().expect("a sync does not panic").map_err(write_failure).and(inspection)
+        })?;
+        self.commit_inspected(&incoming, inspection).map(|inspection| Rebuilt::Stored(Box::new(inspection)))
     }
 
     fn decode(&self, input: &File, base: &dyn Base, out: &mut dyn Write) -> Result<(), Failure> {

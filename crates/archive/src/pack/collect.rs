@@ -272,7 +272,9 @@ fn file_entry(
     let sample = Sample::read(archive_path.as_ref(), &file).map_err(read_error)?;
     screen.check(&sample);
     let executable = sample.metadata.permissions().mode() & 0o111 != 0;
-    let (sha256, size) = meter.copy(sample.head.as_slice().chain(file), &mut io::sink()).map_err(read_error)?;
+    let (sha256, size) = meter
+        .copy_hashing(sample.head.as_slice().chain(file), sample.metadata.len(), &mut io::sink())
+        .map_err(read_error)?;
     Ok(FileEntry { path: archive_path, size, sha256, executable, link: None })
 }
 

@@ -219,10 +219,10 @@ impl Image {
         let mut docker = spawned.map_err(DockerError::NotInstalled)?;
         let max_bytes = Limits::default().max_bytes;
         let saved = docker.stdout.take().expect("stdout is a pipe").take(max_bytes);
-        let copied = Meter::new(PackPhase::Saving, 0, on_progress).copy(saved, &mut file);
+        let copied = Meter::new(PackPhase::Saving, 0, on_progress).copy(saved, max_bytes, &mut file);
         // The pipe is closed now, so the command ends even if the copy has failed.
         let mut output = docker.wait_with_output()?;
-        if copied?.1 == max_bytes {
+        if copied? == max_bytes {
             return Err(DockerError::TooLarge);
         }
         messages.rewind().and_then(|()| messages.read_to_end(&mut output.stderr))?;
