@@ -59,6 +59,10 @@ impl SegmentFiles for Reading<'_> {
     fn is_lost(&self, segment: &Segment) -> bool {
         self.files.lost_at(segment).is_some_and(|at| at + LOSS_LIFETIME >= self.started)
     }
+
+    fn prefetch(&self, segment: &Segment) {
+        self.files.prefetch(segment);
+    }
 }
 
 impl History {

@@ -1,6 +1,7 @@
 //! The topic routes that the API and the app socket share: append, read, show and commit.
 
 mod append;
+mod lines;
 mod read;
 mod retention;
 

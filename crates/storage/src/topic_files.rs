@@ -11,6 +11,7 @@ use rustix::io::Errno;
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Path, PathBuf};
@@ -20,8 +21,8 @@ use ulid::Ulid;
 
 const SUFFIX: &str = ".records";
 const TEMP_SUFFIX: &str = ".tmp";
-/// A read that starts this close to the start of a file's records is probably one of many in a row.
-const READ_AHEAD_BYTES: usize = 4096;
+/// Linux reads no more than the disk's read-ahead for one advice, which is this by default.
+const READ_AHEAD_BYTES: u64 = 128 * 1024;
 
 /// A directory of segments. Cheap to clone. Its methods block, except for [`Self::needs`] and [`Self::shortfall`].
 #[derive(Debug, Clone)]
@@ -260,15 +261,19 @@ impl TopicFiles {
 impl SegmentFiles for TopicFiles {
     fn read(&self, segment: &Segment, range: Range<usize>) -> Option<Vec<u8>> {
         let file = File::open(self.path(segment.id)).ok()?;
-        if (1..READ_AHEAD_BYTES).contains(&range.start) {
-            let _ = fadvise(&file, 0, None, Advice::WillNeed);
-        }
         let mut bytes = vec![0; range.len()];
         file.read_exact_at(&mut bytes, range.start as u64).ok().map(|()| bytes)
     }
 
     fn is_lost(&self, segment: &Segment) -> bool {
         self.lost_at(segment).is_some()
+    }
+
+    fn prefetch(&self, segment: &Segment) {
+        let Ok(file) = File::open(self.path(segment.id)) else { return };
+        for start in (0..segment.size as u64).step_by(READ_AHEAD_BYTES as usize) {
+            let _ = fadvise(&file, start, NonZeroU64::new(READ_AHEAD_BYTES), Advice::WillNeed);
+        }
     }
 }
 

@@ -15,6 +15,10 @@ pub const EVENTS: &str = "events";
 pub const MAX_PARTITIONS: u32 = 512;
 /// Maximum number of records in one append, transaction or page.
 pub const MAX_BATCH_RECORDS: usize = 10_000;
+/// A page ends with the record that reaches its size. The smallest one suits a slow line, and thousands of readers.
+pub const MIN_PAGE_BYTES: usize = 64 * 1024;
+/// With the largest record after it, such a page still fits into a message.
+pub const MAX_PAGE_BYTES: usize = 512 * 1024;
 /// Maximum total size of the keys and values in one append.
 pub const MAX_BATCH_BYTES: usize = 1024 * 1024;
 
@@ -155,6 +159,9 @@ pub struct Read {
     /// The [`Page::advances`] of the previous page. If set, a wait also ends when that changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advances: Option<u64>,
+    /// The size at which the page ends, between [`MIN_PAGE_BYTES`] and [`MAX_PAGE_BYTES`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub page_bytes: usize,
 }
 
 /// The reply to a [`Read`].

@@ -1,16 +1,19 @@
 //! `GET /v1/topics/T/records`: streams records as JSON lines. Each page is a separate request to the store, so a task's
 //! read survives a change of its worker's owner.
 
+use super::lines::LineWriter;
 use super::{Store, unexpected_reply};
 use crate::follow::{Feed, ReadResult, StreamBuilder, write_line};
 use crate::{Input, Problem, Reply, convert};
 use longshore_api::Lines;
-use longshore_api::kv::Encoding;
-use longshore_api::topics::{self as api, GapReason, ReadError, ReadProgress, RecordGap, RecordLine, RecordsQuery};
+use longshore_api::topics::{ReadError, ReadProgress, RecordLine, RecordsQuery};
 use longshore_wire::Failure;
-use longshore_wire::time::format_time;
-use longshore_wire::topic::{Gap, Item, Page, Read, Record, Start, TopicReply, TopicRequest};
+use longshore_wire::topic::{Item, MAX_PAGE_BYTES, MIN_PAGE_BYTES, Page, Read, Start, TopicReply, TopicRequest};
+use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
+
+/// While a reader is behind, its pages grow as long as each takes less than this to fetch and to deliver.
+const FAST_PAGE_TIME: Duration = Duration::from_millis(250);
 
 /// Handles the request that streams a topic's records as JSON lines.
 pub(super) async fn read<S: Store>(
@@ -21,7 +24,13 @@ pub(super) async fn read<S: Store>(
     let Input { path: [topic], query, parts, .. } = input;
     let store = store.for_reader(&parts.extensions);
     let request = first_request(topic, &query)?;
-    let mut feed = RecordFeed { store, first_page: None, remaining: query.limit.unwrap_or(u64::MAX), query };
+    let mut feed = RecordFeed {
+        store,
+        first_page: None,
+        remaining: query.limit.unwrap_or(u64::MAX),
+        query,
+        last_page_at: Instant::now(),
+    };
     // Fetch the first page now, so that an error is returned before the response headers.
     feed.first_page = Some(feed.fetch(&request).await?);
     Ok(Reply::stream(StreamBuilder::lines(&stop).keep_alive(" ").follow(feed, request)))
@@ -35,6 +44,7 @@ struct RecordFeed<S> {
     first_page: Option<Page>,
     /// Number of records until the client's `limit` is reached.
     remaining: u64,
+    last_page_at: Instant,
 }
 
 impl<S: Store> RecordFeed<S> {
@@ -55,21 +65,22 @@ impl<S: Store> Feed for RecordFeed<S> {
     type Position = Read;
 
     async fn read(&mut self, request: &Read) -> Result<ReadResult<Read>, Failure> {
-        let mut out = Vec::new();
         let Page { id, appended, items, next, caught_up, seeks, time_ms, advances, .. } =
             match self.fetch(request).await {
                 Ok(page) => page,
                 Err(Failure { code, message, outcome }) => {
                     let error = ReadError { code: convert::code(code), message, outcome: convert::outcome(outcome) };
+                    let mut out = Vec::new();
                     write_line(&mut out, &RecordLine::Error { error });
                     return Ok(ReadResult::Last(out.into()));
                 }
             };
-        out.reserve(items.len() * 512);
+        let mut lines = LineWriter::for_items(&items);
         for item in items {
             self.remaining = self.remaining.saturating_sub(matches!(item, Item::Record(_)).into());
-            write_line(&mut out, &describe(item));
+            lines.write(item);
         }
+        let mut out = lines.finish();
         if self.query.progress {
             let position =
                 next.iter().map(|(number, offset)| format!("{number}:{offset}")).collect::<Vec<_>>().join(",");
@@ -89,41 +100,13 @@ impl<S: Store> Feed for RecordFeed<S> {
         let from = Start::Position(next);
         let partitions = Vec::new();
         let advances = self.query.progress.then_some(advances);
+        let is_fast = std::mem::replace(&mut self.last_page_at, Instant::now()).elapsed() < FAST_PAGE_TIME;
+        let page_bytes = if is_fast && !caught_up { request.page_bytes * 2 } else { request.page_bytes / 2 };
+        let page_bytes = page_bytes.clamp(MIN_PAGE_BYTES, MAX_PAGE_BYTES);
         Ok(ReadResult::Next(
             out.into(),
-            Read { topic, id: Some(id), partitions, from, until, wait, advances, ..*request },
+            Read { topic, id: Some(id), partitions, from, until, wait, advances, page_bytes, ..*request },
         ))
-    }
-}
-
-/// Converts a record or a gap to a line of the response.
-fn describe(item: Item) -> RecordLine {
-    match item {
-        Item::Gap(Gap { partition, from, to, restored, damaged }) => {
-            let reason = match (restored, damaged) {
-                (true, _) => GapReason::Restore,
-                (_, true) => GapReason::Damage,
-                _ => GapReason::Retention,
-            };
-            RecordLine::Gap { gap: RecordGap { partition, from, to, reason } }
-        }
-        Item::Record(Record { partition, offset, time_ms, written_ms, node, key, value }) => {
-            let (value, encoding) = Encoding::encode(value);
-            let time = format_time(time_ms);
-            let written = written_ms.map(format_time);
-            RecordLine::Record(api::Record {
-                partition,
-                offset,
-                time,
-                time_ms,
-                written,
-                written_ms,
-                node,
-                key,
-                value,
-                encoding,
-            })
-        }
     }
 }
 

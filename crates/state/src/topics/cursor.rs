@@ -55,7 +55,19 @@ impl<'a> Cursor<'a> {
         let Some(chunk) = &mut self.chunk else { return Ok(()) };
         chunk.pop();
         let (is_exhausted, end) = (chunk.count == 0, chunk.end());
-        if is_exhausted { self.seek(end) } else { Ok(()) }
+        if !is_exhausted {
+            return Ok(());
+        }
+        // A reader that has finished one file will probably read the next two.
+        if self.on_disk.is_some_and(|(segment, _)| segment.end == end)
+            && let Some(next) = self.partition.segment_from(end)
+        {
+            [Some(next), self.partition.segment_from(next.end)]
+                .into_iter()
+                .flatten()
+                .for_each(|it| self.files.prefetch(it));
+        }
+        self.seek(end)
     }
 
     /// The cursor's position, if it is in a segment.

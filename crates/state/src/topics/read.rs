@@ -4,14 +4,14 @@ use super::cursor::{Cursor, Unreadable};
 use super::partition::Partition;
 use super::segment::SegmentFiles;
 use super::{RecordRef, Topic, Topics, invalid};
-use longshore_wire::topic::{Gap, Item, MAX_BATCH_RECORDS, Page, Read, Record, Start, check_group_name};
+use longshore_wire::topic::{Gap, Item, MAX_PAGE_BYTES, MIN_PAGE_BYTES, Page, Read, Record, Start, check_group_name};
 use longshore_wire::{Code, Failure};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Range;
 
-/// A page ends with the record that reaches this size. Each reader holds one page, which must fit into a message.
-const PAGE_BYTES: usize = 64 * 1024;
+/// Bounds what the names of the records' fields add to a message.
+const MAX_PAGE_RECORDS: usize = 4096;
 
 impl Topics {
     /// Reads one page from this replica. `value` returns what the reader gets as a record's value.
@@ -55,13 +55,13 @@ impl Topic {
         let heads = sources.iter().map(|(_, _, cursor, _)| cursor.peek().map(|record| record.seq));
         let mut heap: BinaryHeap<_> = heads.zip(0..).map(Reverse).collect();
         let mut items = Vec::new();
-        let mut remaining = MAX_BATCH_RECORDS.min(read.limit as usize);
-        let mut bytes = 0;
+        let mut remaining = MAX_PAGE_RECORDS.min(read.limit as usize);
+        let (mut bytes, page_bytes) = (0, read.page_bytes.clamp(MIN_PAGE_BYTES, MAX_PAGE_BYTES));
         let mut caught_up = true;
         while let Some(Reverse((seq, source))) = heap.pop() {
             let (number, partition, cursor, offset) = &mut sources[source];
             let is_in_range = seq.is_some_and(|seq| read.until.is_none_or(|until| seq < until));
-            if is_in_range && (remaining == 0 || bytes >= PAGE_BYTES) {
+            if is_in_range && (remaining == 0 || bytes >= page_bytes) {
                 caught_up = false;
                 break;
             }

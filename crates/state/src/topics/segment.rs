@@ -61,6 +61,9 @@ pub trait SegmentFiles {
 
     /// Whether no node has the parts of the segment that this one lacks.
     fn is_lost(&self, segment: &Segment) -> bool;
+
+    /// Starts to read a file into the page cache.
+    fn prefetch(&self, _: &Segment) {}
 }
 
 /// Reads nothing, for a caller that must not block.
