@@ -22,8 +22,18 @@ const FREE_SPACE_ADVICE: &str = "Free some space on that disk, or enlarge it";
 
 pub(super) fn check(inputs: &Inputs, findings: &mut Vec<Finding>) {
     if !inputs.quorum {
-        let message = "No quorum: this control node cannot reach a majority of the voters";
-        let advice = "Start the missing control nodes, or ask another one; see `longshore cluster status`";
+        // A node that cannot write its log falls behind, whether or not the others have a quorum.
+        let (message, advice) = if inputs.health.get(&inputs.me).is_some_and(|own| own.disk_short) {
+            (
+                "This control node cannot confirm a quorum, and its disk is full",
+                "Free some space on that disk, or ask another control node; see `longshore cluster status`",
+            )
+        } else {
+            (
+                "No quorum: this control node cannot reach a majority of the voters",
+                "Start the missing control nodes, or ask another one; see `longshore cluster status`",
+            )
+        };
         let detail = "Nothing can be changed, and this list may be stale. Tasks keep running, unless they have a lease";
         findings.push(
             Finding::fixed(Kind::NoQuorum, message, advice).critical().scope(Scope::Public).detail(detail.to_owned()),
