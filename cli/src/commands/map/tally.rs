@@ -9,6 +9,9 @@ use serde::Serialize;
 use std::fmt;
 use std::time::{Duration, Instant};
 
+/// Hundreds of jobs may be in flight at a Ctrl-C. The summary counts them all.
+const MAX_NAMED_CANCELLATIONS: usize = 10;
+
 /// The input of a job.
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -95,6 +98,10 @@ impl Tally {
 
     pub(super) fn cancelled(&mut self, subject: Subject) -> anyhow::Result<()> {
         self.cancelled += 1;
+        if self.cancelled > MAX_NAMED_CANCELLATIONS && !self.is_json() {
+            self.failed += 1;
+            return Ok(());
+        }
         self.add(&subject, &Err(job_error(Code::Unavailable, Outcome::Unknown, "cancelled".to_owned())), None)
     }
 
