@@ -1,9 +1,9 @@
 //! A wall clock that a test can shift while a process runs. Unlike libfaketime, it leaves the other clocks alone.
 
+use super::preload::preload;
 use super::process::Process;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 pub(crate) const YEAR_SECONDS: i64 = 365 * 24 * 3600;
 
@@ -32,21 +32,9 @@ pub(crate) struct Clock(PathBuf);
 impl Clock {
     /// Takes effect when the process is next started. Its files are put into `dir`.
     pub(crate) fn install(dir: &Path, process: &mut Process) -> Self {
-        let (source, library) = (dir.join("clock.c"), dir.join("clock.so"));
-        if !library.exists() {
-            fs::write(&source, SOURCE).unwrap();
-            assert!(
-                Command::new("cc")
-                    .args(["-shared", "-fPIC", "-o"])
-                    .args([&library, &source])
-                    .status()
-                    .unwrap()
-                    .success()
-            );
-        }
+        preload(dir, process, "clock", SOURCE);
         let clock = Self(dir.join(format!("{}.shift", process.name)));
         clock.shift(0);
-        process.set_env("LD_PRELOAD", library.to_str().unwrap());
         process.set_env("CLOCK_SHIFT", clock.0.to_str().unwrap());
         clock
     }

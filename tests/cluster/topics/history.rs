@@ -1,6 +1,7 @@
 //! Records on disk: they survive crashes, reach new nodes and backups, and are repaired when their files are damaged.
 
 use crate::harness::cluster::{Cluster, Reachability};
+use crate::harness::crash_point::CrashPoint;
 use crate::harness::http::call;
 use crate::harness::loop_disk::LoopDisk;
 use crate::harness::process::{Cli, longshore, stderr, wait_feature_level, wait_for};
@@ -218,6 +219,44 @@ fn every_node_has_each_acknowledged_record_after_random_kills() {
         acknowledged.extend(during_appends(&socket, &mut rng, || cluster.controls[victim].kill()).0);
         cluster.controls[victim].start(&[]);
     }
+    cluster.wait_voters();
+    for index in 0..3 {
+        assert_kept(&cluster.cli(index), &acknowledged);
+    }
+}
+
+/// The node catches up, seals, applies the retention and takes snapshots, and each life ends one operation later.
+#[test]
+fn a_node_has_each_acknowledged_record_after_a_crash_at_every_write() {
+    let mut cluster = Cluster::start(0, Reachability::All);
+    wait_feature_level(&cluster.cli(0));
+    cluster.cli(0).text(&["topic", "create", "t", "--keep=80"]);
+    let point = CrashPoint::install(cluster.dir.path(), &mut cluster.controls[2]);
+    let (mut rng, mut acknowledged, mut crashes) = (SeededRng(2), BTreeMap::new(), Vec::new());
+    let mut numbers = 0..;
+    for fatal in 1..=scaled(6, 60) {
+        cluster.controls[2].kill();
+        // It has to fetch these again.
+        for file in files_in(&cluster.dir.path().join("control-3/topics")) {
+            if rng.below(4) == 0 {
+                fs::remove_file(file).unwrap();
+            }
+        }
+        point.set(fatal);
+        cluster.controls[2].start(&[]);
+        crashes.push(wait_for("the crash", || {
+            let appended = numbers.by_ref().take(10).filter_map(|it| Some((append(&cluster.socket(0), it).ok()?, it)));
+            acknowledged.extend(appended);
+            point.take().ok_or_else(String::new)
+        }));
+    }
+    println!("{crashes:#?}");
+    let places = ["write", "fsync", "rename", "unlink"].map(|it| [(it, "/topics"), (it, "/snapshot")]);
+    for (operation, place) in &places.as_flattened()[..scaled(0, 7)] {
+        assert!(crashes.iter().any(|it| it.starts_with(operation) && it.contains(place)), "{operation} in {place}");
+    }
+    cluster.controls[2].kill();
+    cluster.controls[2].start(&[]);
     cluster.wait_voters();
     for index in 0..3 {
         assert_kept(&cluster.cli(index), &acknowledged);
