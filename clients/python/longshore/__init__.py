@@ -9,13 +9,13 @@ from __future__ import annotations
 import base64
 import collections
 import contextlib
-import copy
 import http.client
 import ipaddress
 import json
 import math
 import os
 import random
+import re
 import secrets
 import select
 import socket
@@ -55,6 +55,9 @@ _KEEP_SECONDS = 20.0
 _MAX_KEPT_CONNECTIONS = 32
 # A write's retries are recognized by a log index from shortly before it.
 _INDEX_SECONDS = 1.0
+_MAX_HEAD_LINES = 100
+_MAX_LINE_BYTES = 64 * 1024
+_STATUS_LINE = re.compile(rb"HTTP/1\.([01]) (\d{3})\b")
 
 # A frame of a map has its length, its kind and a number. docs/reference/api.md describes them.
 _FRAME_HEAD = struct.Struct(">IBI")
@@ -405,8 +408,9 @@ class Client:
             backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
 
     def _until(self, deadline: float) -> Client:
-        client = copy.copy(self)
-        client.timeout = deadline - time.monotonic()
+        # `copy.copy` takes ten times as long.
+        client = object.__new__(type(self))
+        client.__dict__.update(self.__dict__, timeout=deadline - time.monotonic())
         return client
 
     def _write(self, method: str, path: str, body: str | bytes, headers: Mapping[str, str] | None = None) -> Json:
@@ -523,10 +527,29 @@ class _Server:
         return self._idle
 
 
+class _Response(http.client.HTTPResponse):
+    """Reads its head directly. The base class parses it as an e-mail, which takes a third of a call's time."""
+
+    def begin(self) -> None:
+        line = self.fp.readline(_MAX_LINE_BYTES)
+        if not (status := _STATUS_LINE.match(line)):
+            raise http.client.HTTPException("the response is not HTTP" if line else "the connection was closed")
+        self.status, self.headers = int(status[2]), http.client.HTTPMessage()
+        while (line := self.fp.readline(_MAX_LINE_BYTES)) != b"\r\n":
+            name, colon, value = line.decode("latin-1").partition(":")
+            if not colon or len(self.headers) > _MAX_HEAD_LINES:
+                raise http.client.HTTPException("the head of the response is incomplete")
+            self.headers.set_raw(name, value.strip())
+        self.chunked, self.chunk_left = "Transfer-Encoding" in self.headers, None
+        length = "0" if self.status in (101, 204, 304) else self.headers.get("Content-Length", "")
+        self.length = int(length) if length.isdecimal() and not self.chunked else None
+        self.will_close = status[1] == b"0" or self.headers.get("Connection", "").lower() == "close"
+
+
 class _Connection:
     """An HTTP connection. Its methods close it and raise `Error` if it breaks."""
 
-    response: http.client.HTTPResponse
+    response: _Response
 
     def __init__(self, server: _Server, url: SplitResult) -> None:
         self._server, self.url, self.kept_at, self._outcome = server, url, 0.0, "not_done"
@@ -540,18 +563,27 @@ class _Connection:
         self._unparsed = b""
 
     def send(self, method: str, path: str, body: bytes, headers: Mapping[str, str], timeout: float) -> None:
+        prefix = self.url.path.rstrip("/") if self.url.netloc else ""
+        fields = {"Host": self.url.netloc or "localhost", "Content-Length": len(body), **self._server.headers, **headers}
+        lines = [f"{method} {prefix}{path} HTTP/1.1", *[f"{name}: {value}" for name, value in fields.items()]]
+        if " " in path or not "".join(lines).isprintable():
+            raise ValueError("the path has a blank, or the path or a header has a control character")
+        head = "\r\n".join([*lines, "", ""]).encode()
         self._outcome, self._http.timeout = "not_done", min(timeout, _MAX_TIMEOUT_SECONDS)
         self.read(self._connect)
         self._outcome = "not_done" if method == "GET" or "Upgrade" in headers else "unknown"
 
-        def exchange() -> http.client.HTTPResponse:
+        def exchange() -> None:
             # The server refuses an oversized body without reading it, and its response says so.
             with contextlib.suppress(BrokenPipeError):
-                prefix = self.url.path.rstrip("/") if self.url.netloc else ""
-                self._http.request(method, prefix + path, body, {**self._server.headers, **headers})
-            return self._http.getresponse()
+                # One write wakes the server once.
+                self._http.sock.sendall(head + body[:_CHUNK_BYTES])
+                if len(body) > _CHUNK_BYTES:
+                    self._http.sock.sendall(memoryview(body)[_CHUNK_BYTES:])
+            self.response = _Response(self._http.sock, method=method)
+            self.response.begin()
 
-        self.response = self.read(exchange)
+        self.read(exchange)
 
     def read(self, operation: Callable[[], _T]) -> _T:
         try:
@@ -573,13 +605,15 @@ class _Connection:
 
     def close(self) -> None:
         self._http.close()
+        if hasattr(self, "response"):
+            self.response.close()
 
     def __del__(self) -> None:
         with contextlib.suppress(AttributeError):
             self.close()
 
     def is_usable(self) -> bool:
-        if self._http.sock is None or time.monotonic() > self.kept_at + _KEEP_SECONDS:
+        if self._http.sock is None or self.response.will_close or time.monotonic() > self.kept_at + _KEEP_SECONDS:
             return False
         try:
             while self.map_query is not None and self.is_readable():
@@ -910,4 +944,4 @@ def _value(item: Json) -> bytes:
 
 def _ulid() -> str:
     # The first of the 26 digits has only three bits.
-    return "0" + "".join("0123456789ABCDEFGHJKMNPQRSTVWXYZ"[byte % 32] for byte in secrets.token_bytes(25))
+    return "0" + secrets.token_bytes(25).translate(b"0123456789ABCDEFGHJKMNPQRSTVWXYZ" * 8).decode()
