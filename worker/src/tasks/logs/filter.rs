@@ -1,5 +1,6 @@
 //! Decides which lines of a task's log a request selects. Does no IO.
 
+use anstream::adapter::strip_str;
 use longshore_wire::log::{LogFilter, LogLine, LogRequest, service_prefix};
 
 /// A longer line is searched in pieces of about this size, which bounds the size of a page.
@@ -43,8 +44,11 @@ impl LineFilter {
     pub(crate) fn search(&self, line: &JoinedLine) -> Option<Vec<u8>> {
         let needle = self.filter.text.as_deref()?;
         let text = String::from_utf8_lossy(&line.text);
-        let is_match =
-            if self.filter.ignore_case { text.to_lowercase().contains(needle) } else { text.contains(needle) };
+        let has_needle = |text: &str| {
+            if self.filter.ignore_case { text.to_lowercase().contains(needle) } else { text.contains(needle) }
+        };
+        // People search for what they see, and neither a terminal nor the dashboard shows escape sequences.
+        let is_match = has_needle(&text) || (text.contains('\x1b') && has_needle(&strip_str(&text).to_string()));
         let JoinedLine { time, run, stream, .. } = line;
         is_match.then(|| [format!("{time} {run} {stream} F ").as_bytes(), &line.text, b"\n"].concat())
     }

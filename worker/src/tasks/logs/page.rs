@@ -212,6 +212,17 @@ mod tests {
     }
 
     #[test]
+    fn search_matches_a_line_with_and_without_its_colour_codes() {
+        let dir = tempfile::tempdir().unwrap();
+        let line = "\x1b[1;31mERROR\x1b(B\x1b[m no paper";
+        std::fs::write(dir.path().join("0"), format!("T 1 stdout F {line}\n")).unwrap();
+        for (text, expected) in [("error no", line), ("[1;31m", line), ("errorno", "")] {
+            let filter = LogFilter { text: Some(text.into()), ignore_case: true, ..LogFilter::default() };
+            assert_eq!(read_all(dir.path(), &mut filtered(filter, None)), expected, "{text}");
+        }
+    }
+
+    #[test]
     fn paging_returns_each_selected_line_once() {
         let dir = tempfile::tempdir().unwrap();
         let older = "T 1 stdout F a\ncorrupt\nT 1 stdout P b\nT 1 stdout F c\n";
