@@ -44,9 +44,10 @@ impl Event {
             return is_at_site(id.parse().ok()?).then_some(self);
         }
         let all_names: Vec<String> = self.list("nodes")?;
+        // A dismissal has the field `problem` too, but it is an action.
         let action = match self.detail("problem") {
-            Some(kind) => self.describe_problem(kind),
-            None => self.text.strip_suffix(&event_nodes_suffix(&list_names(&all_names)))?.to_owned(),
+            Some(kind) if self.kind.starts_with("problem.") => self.describe_problem(kind),
+            _ => self.text.strip_suffix(&event_nodes_suffix(&list_names(&all_names)))?.to_owned(),
         };
         let (ids, names): (Vec<NodeId>, Vec<String>) =
             self.node_ids()?.into_iter().zip(all_names).filter(|(id, _)| is_at_site(*id)).unzip();
