@@ -16,7 +16,7 @@ pub const EVENT_KINDS: &str = "\
     audit.dropped cluster.configured cluster.leave cluster.level cluster.level_held cluster.level_released cluster.restored \
     credential.created credential.retired credential.revoked credential.rotated \
     data.abandoned data.download data.load data.lost data.remove data.restore data.save exec file.fetch file.send file.uploaded \
-    flow.blocked flow.dropped flow.paused flow.promote flow.released flow.resumed flow.rollback flow.run flow.started flow.stopped \
+    flow.blocked flow.dropped flow.paused flow.promote flow.released flow.restart flow.resumed flow.rollback flow.run flow.started flow.stopped \
     flow.unblocked flow.update flow.upgrade forward \
     kv.delete kv.put kv.txn leader.changed lease.granted lease.revoked \
     node.connected node.dialled node.drain node.joined node.labelled node.lost node.ready node.removed node.replaced \
