@@ -25,6 +25,8 @@ requests! {
         pub tail: Option<u32>,
         /// Comma-separated event kinds or prefixes of kinds, such as `node.lost,task`.
         pub kind: Option<String>,
+        /// Only events whose `who` is exactly this, such as a token's name.
+        pub who: Option<String>,
         /// Only events about nodes that match this selector.
         #[serde(rename = "where")]
         pub selector: Option<String>,

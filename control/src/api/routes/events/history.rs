@@ -22,7 +22,7 @@ const SCAN_CHUNK_BYTES: usize = 64 * 1024;
 pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<Reply<Lines<HistoryEvent>>, Problem> {
     let site: Site = input.extension();
     let CallerToken { is_admin, .. } = input.extension();
-    let HistoryQuery { since, after, before, tail, kind, selector, follow, consistency } = input.query;
+    let HistoryQuery { since, after, before, tail, kind, who, selector, follow, consistency } = input.query;
     if follow && before.is_some() {
         return Err(Problem::invalid("before: cannot be combined with follow"));
     }
@@ -48,7 +48,7 @@ pub(super) async fn history(api: Api, input: Input<0, HistoryQuery>) -> Result<R
     let feed = HistoryFeed {
         group: api.group.clone(),
         changed,
-        filter: Filter { since, kinds, selector, site, is_admin },
+        filter: Filter { since, kinds, who, selector, site, is_admin },
         complete_after: after.unwrap_or(last_id),
         until: if follow { u64::MAX } else { end },
         _permit: permit,
@@ -87,6 +87,8 @@ struct Filter {
     since: Option<String>,
     /// Patterns for the event kind. An empty list matches all kinds.
     kinds: Vec<String>,
+    /// If set, only events that this caller has caused are sent.
+    who: Option<String>,
     /// If set, only events about nodes that match this selector are sent.
     selector: Option<Selector>,
     /// The nodes that the caller's token is restricted to.
@@ -152,11 +154,13 @@ impl Feed for HistoryFeed {
 impl Filter {
     /// Appends the record to `out` as a JSON line if it matches the filter.
     fn write_if_matching(&self, record: RecordRef<'_>, state: &State, out: &mut Vec<u8>) {
-        let Self { since, kinds, selector, site, is_admin } = self;
+        let Self { since, kinds, who, selector, site, is_admin } = self;
         let is_match = |event: &Event| {
             since.as_ref().is_none_or(|since| event.time >= *since)
+                && who.as_ref().is_none_or(|who| event.who == *who)
                 && selector.as_ref().is_none_or(|selector| event.concerns(selector, state.nodes()))
         };
+        let has_conditions = since.is_some() || who.is_some() || selector.is_some();
         let kind = record.key.unwrap_or_default();
         if !kinds.is_empty() && !kinds.iter().any(|pattern| kind_matches(pattern, kind)) {
             return;
@@ -173,7 +177,7 @@ impl Filter {
             {
                 write_line(out, &event);
             }
-        } else if (since.is_none() && selector.is_none()) || Event::decode(record).as_ref().is_some_and(is_match) {
+        } else if !has_conditions || Event::decode(record).as_ref().is_some_and(is_match) {
             out.extend_from_slice(record.value);
             out.push(b'\n');
         }
