@@ -1,9 +1,9 @@
 //! The queue: commands, files, settings, reboots and upgrades that wait for their workers, and the stored outcomes.
 
+use crate::Consistency;
 use crate::files::SendFile;
 use crate::instances::{GateReason, Window};
 use crate::requests::{Batch, Exec, ExecLine};
-use crate::{Consistency, ReadQuery};
 use std::collections::BTreeMap;
 
 routes! {
@@ -14,7 +14,7 @@ routes! {
     /// A site token can queue only commands and files.
     ADD: POST "/v1/queue", Admin, ((), Json<NewQueueEntry>) -> Json<QueueEntry>, site();
     /// Lists the queue's entries, oldest first.
-    LIST: GET "/v1/queue", Read, (ReadQuery, ()) -> Json<Vec<QueueEntry>>, site();
+    LIST: GET "/v1/queue", Read, (QueueListQuery, ()) -> Json<Vec<QueueEntry>>, site();
     /// Describes an entry, and its outcome on each worker. Only admins see arguments and output.
     SHOW: GET "/v1/queue/{id}", Read, (QueueQuery, ()) -> Json<QueueDetails>, site();
     /// Cancels an entry on the workers where it has not started.
@@ -102,6 +102,16 @@ requests! {
         pub size: u64,
         /// The control node that has the upload; by default the one that receives this request.
         pub holder: Option<String>,
+    }
+
+    /// Selects the entries to list.
+    pub struct QueueListQuery {
+        /// Only the entries for workers that match this selector. Their counts and states cover only those workers.
+        #[serde(rename = "where")]
+        pub selector: Option<String>,
+        /// The consistency level of the read.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub consistency: Consistency,
     }
 
     /// Selects a page of an entry's targets.

@@ -6,7 +6,9 @@ use crate::common::Remote;
 use crate::common::fleet::node_label;
 use crate::common::queue::{fetch_all, note_hidden_output, print_output, wait};
 use crate::output::{self, Table, cell, format_count, format_timestamp, sanitize};
-use longshore_api::queue::{self, CancelQueueQuery, QueueDetails, QueueEntry, QueueKind, QueueQuery, QueueState};
+use longshore_api::queue::{
+    self, CancelQueueQuery, QueueDetails, QueueEntry, QueueKind, QueueListQuery, QueueQuery, QueueState,
+};
 use longshore_wire::shorten;
 use std::time::Duration;
 
@@ -17,7 +19,8 @@ const MAX_LISTED_BYTES: usize = 60;
 pub(crate) async fn queue(remote: &Remote, args: Queue, wait_limit: Option<Duration>) -> anyhow::Result<()> {
     match args {
         Queue::List(reading) => {
-            let entries = remote.fetch(remote.api.call(queue::LIST, []).query(&reading.into()), reading).await?;
+            let query = QueueListQuery { selector: None, consistency: reading.into() };
+            let entries = remote.fetch(remote.api.call(queue::LIST, []).query(&query), reading).await?;
             remote.print(&entries, |entries| list(remote, entries))
         }
         Queue::Show { id, wait: true, .. } => wait(remote, &id, wait_limit).await,

@@ -9,11 +9,12 @@ use crate::clock::now_ms;
 use longshore_api::queue::{QueueCounts, QueueEntry, QueueKind, QueueState, QueueTarget};
 use longshore_api::requests::ExecLine;
 use longshore_config::Overlay;
-use longshore_state::State;
 use longshore_state::gate::{RebootGate, Wait};
 use longshore_state::queue::{self, Action, Counts, End, Entry, Phase, Request, Target, TargetState};
+use longshore_state::{Selector, State};
 use longshore_wire::{Failure, NodeId, shorten};
 use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 const MAX_NAME_BYTES: usize = 256;
@@ -22,18 +23,26 @@ const MAX_NAME_BYTES: usize = 256;
 pub(crate) struct Viewer {
     /// The caller's view of the state. Its queue is not filtered.
     state: Arc<State>,
-    is_site: bool,
+    /// The workers whose targets the caller sees, unless it sees all.
+    workers: Option<BTreeSet<NodeId>>,
     /// Whether the caller may read arguments and output.
     is_admin: bool,
 }
 
 impl Viewer {
     pub(crate) fn new(state: Arc<State>, site: &Site, token: CallerToken) -> Self {
-        Self { state: site.view(state), is_site: site.selector().is_some(), is_admin: token.is_admin }
+        let state = site.view(state);
+        let workers = site.selector().map(|_| state.nodes().workers().map(|worker| worker.id).collect());
+        Self { state, workers, is_admin: token.is_admin }
+    }
+
+    /// Hides the targets on the workers that the selector does not match.
+    pub(crate) fn select(&mut self, selector: &Selector) {
+        self.workers = Some(self.state.nodes().select(selector).into_iter().map(|node| node.id).collect());
     }
 
     pub(crate) fn sees(&self, worker: NodeId) -> bool {
-        !self.is_site || self.state.nodes().node(worker).is_some()
+        self.workers.as_ref().is_none_or(|workers| workers.contains(&worker))
     }
 
     pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
@@ -46,11 +55,9 @@ impl Viewer {
     }
 
     fn counts(&self, entry: &Entry) -> Counts {
-        if !self.is_site {
-            return entry.counts;
-        }
+        let Some(workers) = &self.workers else { return entry.counts };
         let mut counts = Counts::default();
-        for target in self.state.nodes().workers().filter_map(|worker| entry.target(worker.id)) {
+        for target in workers.iter().filter_map(|worker| entry.target(*worker)) {
             counts[target.state()] += 1;
         }
         counts

@@ -5,10 +5,12 @@ mod maintenance;
 
 use crate::api::views::enums;
 use crate::api::views::queue::Viewer;
-use crate::api::views::read::parse_field;
+use crate::api::views::read::{parse_field, parse_selector};
 use crate::api::{Api, Routes};
-use longshore_api::queue::{self, CancelQueueQuery, QueueDetails, QueueEntry, QueueQuery, QueueTargetState};
-use longshore_api::{Consistency, ReadQuery};
+use longshore_api::Consistency;
+use longshore_api::queue::{
+    self, CancelQueueQuery, QueueDetails, QueueEntry, QueueListQuery, QueueQuery, QueueTargetState,
+};
 use longshore_http::{Input, Problem};
 use longshore_state::Command;
 use longshore_state::queue::{Phase, QueueCommand, Target};
@@ -22,9 +24,12 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.add(queue::ADD, add::add).add(queue::LIST, list).add(queue::SHOW, show).add(queue::CANCEL, cancel)
 }
 
-async fn list(api: Api, input: Input<0, ReadQuery>) -> Result<Vec<QueueEntry>, Problem> {
+async fn list(api: Api, input: Input<0, QueueListQuery>) -> Result<Vec<QueueEntry>, Problem> {
     let state = api.read(input.query.consistency).await?;
-    let viewer = Viewer::new(state, &input.extension(), input.extension());
+    let mut viewer = Viewer::new(state, &input.extension(), input.extension());
+    if let Some(selector) = &input.query.selector {
+        viewer.select(&parse_selector(selector)?);
+    }
     Ok(viewer.entries().map(|entry| viewer.entry(entry, MAX_LISTED_COMMAND_BYTES)).collect())
 }
 
