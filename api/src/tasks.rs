@@ -57,6 +57,11 @@ requests! {
         /// Only tasks whose health check has this result.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub health: Option<TaskHealth>,
+        /// Only tasks that run this app version.
+        pub version: Option<u32>,
+        /// Only the canaries of a rollout that has not been promoted.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub canary: bool,
         /// Whether to include each task's worst problem.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub problems: bool,
@@ -147,6 +152,9 @@ responses! {
         /// Whether the instance's `freeze` matches the task's worker.
         #[serde(default, skip_serializing_if = "crate::is_default")]
         pub frozen: bool,
+        /// Whether the task is a canary of a rollout that has not been promoted.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub canary: bool,
         /// Set if the task started without its previous data, or with that of an adopted project.
         pub data_note: Option<String>,
         /// Whether the project that the task is to adopt still runs in its place.

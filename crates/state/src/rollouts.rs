@@ -24,6 +24,7 @@ pub use stage::Stage;
 pub(crate) use switch_policy::uses_window;
 
 use crate::command::Command;
+use crate::flows::options::Canary;
 use crate::flows::record::{DesiredInstanceState, Instance};
 use crate::flows::rollout::RolloutState;
 use crate::flows::rollout::{Rollout, RolloutSubject};
@@ -95,6 +96,16 @@ impl<'a> Rollouts<'a> {
         }
         let view = RolloutView::new(self.state, instance, RolloutSubject::Spec, Some(rollout));
         Some(view.stage(task, self.state.nodes().node(task.node)?, 0, &mut Timers::default()))
+    }
+
+    /// Whether a task tries the target of a rollout that has not been promoted.
+    pub fn is_canary(self, task: &Task) -> bool {
+        let Some(instance) = self.state.flows.instances.get(&task.instance) else { return false };
+        instance.unfinished_rollout().is_some_and(|rollout| {
+            rollout.pending_canary().is_some_and(|canary| *canary != Canary::Off)
+                && task.spec() == rollout.spec()
+                && task.turn_since(RolloutSubject::Spec, rollout.first_revision).is_some()
+        })
     }
 
     /// For a rollout that awaits promotion: why its canaries do not show that its target works; `None` if they do.

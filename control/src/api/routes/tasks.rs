@@ -39,6 +39,8 @@ async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tas
         outdated,
         blocked,
         health,
+        version,
+        canary,
         problems,
         limit,
         after,
@@ -48,7 +50,10 @@ async fn list(api: Api, input: Input<0, TaskQuery>) -> Result<Reply<Json<Vec<tas
     let scan = status::scan_if(problems, &api, &state).await?;
     let problem = |task| scan.as_ref()?.worst_of_task(task).map(status::describe_worst);
     let filter = StatusFilter { selector, states, unhealthy, outdated, blocked, health };
-    let tasks = filter_by_status(&api, &state, filter_by_instance_and_node(&state, instance, node)?, filter)?;
+    let tasks = filter_by_instance_and_node(&state, instance, node)?
+        .filter(|task| version.is_none_or(|version| task.running_version() == version))
+        .filter(|task| !canary || state.rollouts().is_canary(task));
+    let tasks = filter_by_status(&api, &state, tasks, filter)?;
     paginate(
         sorted(&state, tasks),
         (limit, after),

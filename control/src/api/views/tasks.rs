@@ -86,6 +86,7 @@ pub(crate) fn describe(api: &Context, state: &State, task: &Task) -> tasks::Task
         frozen: node
             .zip(state.flows().instances().get(&task.instance))
             .is_some_and(|(node, it)| it.freeze().matches(node)),
+        canary: state.rollouts().is_canary(task),
         data_note: task.data_note.clone().or_else(|| Some(task.reported_data_note()?.text.to_string())),
         hand_run: task.is_hand_run(),
         restarts: status.map_or(0, |status| status.restarts),
