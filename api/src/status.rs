@@ -89,6 +89,12 @@ responses! {
         pub advice: String,
         /// The id of one affected worker.
         pub node: Option<String>,
+        /// The values of the label `site` on the affected workers; at most 5.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub sites: Vec<String>,
+        /// The number of further such values.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        pub more_sites: usize,
         /// The id of one affected task.
         pub task: Option<String>,
         /// What selects the affected tasks or workers in a list: a state, `blocked`, `unhealthy` or `outdated`.

@@ -3,12 +3,14 @@
 use crate::finding::{Finding, Occurrence, Scope, format_count};
 use longshore_api::status::{ProblemKind, StatusProblem};
 use longshore_state::{Headline, State, list_names};
+use longshore_wire::service::SITE_LABEL;
 use longshore_wire::{NodeId, shorten};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 /// Up to this many workers with the same fault are listed one by one.
 pub(crate) const MAX_SEPARATE_WORKERS: usize = 5;
 const MAX_DETAIL_BYTES: usize = 1024;
+const MAX_LISTED_SITES: usize = 5;
 
 /// Collects like cases into non-empty lists, critical ones first.
 pub fn merge<'a>(findings: &[&'a Finding]) -> Vec<Vec<&'a Finding>> {
@@ -65,6 +67,8 @@ pub fn describe(state: &State, cases: &[&Finding]) -> StatusProblem {
     if example.kind == ProblemKind::TaskMissing && cases.len() > 1 {
         advice = advise_each(cases);
     }
+    let affected = cases.iter().flat_map(|case| case.scope.affected_workers());
+    let sites: BTreeSet<&str> = affected.filter_map(|worker| state.nodes().node(*worker)?.label(SITE_LABEL)?).collect();
     StatusProblem {
         kind: example.kind,
         severity: example.severity,
@@ -75,6 +79,8 @@ pub fn describe(state: &State, cases: &[&Finding]) -> StatusProblem {
         detail: detail.map(|detail| shorten(detail, MAX_DETAIL_BYTES)),
         advice,
         node: worker.map(|worker| worker.to_string()),
+        sites: sites.iter().take(MAX_LISTED_SITES).map(|site| (*site).to_owned()).collect(),
+        more_sites: sites.len().saturating_sub(MAX_LISTED_SITES),
         task: example.task.as_ref().filter(|id| state.flows().task(id).is_some()).map(ToString::to_string),
         state: if is_uniform { example.list_filter.clone() } else { None },
         since: if example.occurrence.is_some() { times.max() } else { times.min() },
