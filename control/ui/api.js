@@ -45,6 +45,9 @@ export const hasScope = (scope) => SCOPES.indexOf(currentSession()?.scope ?? "")
 /** Whether the session is limited to some nodes, and so cannot access cluster-wide resources. */
 export const isSiteLimited = () => Boolean(currentSession()?.where);
 
+/** @param {string} [where] The view's selector. With it, or with a site's session, a view may lack some nodes. */
+export const isFiltered = (where) => Boolean(where) || isSiteLimited();
+
 /** @param {string} code */
 export async function signIn(code) {
   for (let attempt = 1; ; attempt++) {

@@ -1,11 +1,11 @@
 // The overview of current problems. The server does all the counting, so the responses do not grow with the fleet.
 
-import { get, isSiteLimited } from "../api.js";
+import { currentSession, get, isFiltered, isSiteLimited } from "../api.js";
 import { loadStatus } from "../connection.js";
 import { formatCount, formatNumber, formatSource } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, Note, Panel, Select, renderLive } from "../parts.js";
+import { Heading, Note, Panel, Select, detail, renderLive } from "../parts.js";
 import { link, setQuery, withQuery } from "../route.js";
 import { SelectorBox, allOf, hasLabel } from "../selector.js";
 import { Bar, Legend, State, severityTone, tallyOf, total } from "../states.js";
@@ -23,6 +23,7 @@ import { MAX_PROBLEMS, Problems, describeKind, problemsOfInstance } from "./prob
  * @property {string[]} labels The most common labels of workers.
  * @property {string} by The label that groups the workers.
  * @property {Summary} groups Unlike the groups of `status`, these include healthy ones.
+ * @property {boolean} matchesNothing Whether the filter and the session's selector leave no node.
  */
 
 const MAX_GROUPS = 48;
@@ -54,7 +55,8 @@ async function loadFleet({ where, by: selectedLabel, problems }) {
   defaultLabel = DEFAULT_GROUP_LABELS.find((name) => labels.includes(name)) ?? labels.at(0) ?? DEFAULT_GROUP_LABELS[0];
   const by = selectedLabel || defaultLabel;
   const [status, groups] = by === guess ? guessed : await loadBy(by);
-  return { status, labels, by, groups };
+  const matchesNothing = isFiltered(where) && !groups.total && !(await get("summary/nodes", { where })).total;
+  return { status, labels, by, groups, matchesNothing };
 }
 
 /** @param {import("../app.js").ViewProps} props */
@@ -69,7 +71,10 @@ export function Overview({ query, contact }) {
       <div class="columns">
         <div>
           <${Panel} title="Needs attention" id="problems" tools=${fleet.error && html`<${State} tone="warn">could not be checked<//>`}>
-            ${renderLive(fleet, ({ status }) => html`<${Problems} status=${status} isCurrent=${isCurrent} isExpanded=${Boolean(query.problems)} where=${where} />`)}
+            ${renderLive(fleet, ({ status, matchesNothing }) => html`
+              ${matchesNothing && noMatchWarning(where)}
+              ${(!matchesNothing || status.problems.length > 0) && html`
+                <${Problems} status=${status} isCurrent=${isCurrent} isExpanded=${Boolean(query.problems)} where=${where} />`}`)}
           <//>
           <${Groups} fleet=${fleet} where=${where} />
         </div>
@@ -80,6 +85,13 @@ export function Overview({ query, contact }) {
       </div>
     </div>`;
 }
+
+/** @param {string} [where] */
+const noMatchWarning = (where) => html`
+  <div class="no-match">
+    <${State} tone="warn">No machine matches <code>${allOf(currentSession()?.where ?? "", where)}</code>, so none was checked.<//>
+    ${detail(where ? "Correct or clear the filter." : "Your session is limited to this selector. Ask your administrator to check it.")}
+  </div>`;
 
 /** @param {{status?: Status, where?: string}} props Instances with problems come first. */
 function TopInstances({ status, where }) {
@@ -183,7 +195,7 @@ function Groups({ fleet, where }) {
       ${renderLive(fleet, (data) => {
         const groups = sortedGroups(data);
         if (!groups.length) {
-          return where || isSiteLimited() ? html`<${Note}>No worker matches.<//>`
+          return isFiltered(where) ? html`<${Note}>No worker matches.<//>`
             : html`<${Note}>No workers yet. To add one: <code>longshore token create NAME --scope join</code><//>`;
         }
         const isIncomplete = data.status.problems.some(({ kind }) => kind === "unchecked");
