@@ -1,6 +1,6 @@
 // Services: which tasks serve and use each one, and by which path.
 
-import { get, getPage } from "../api.js";
+import { get, getPage, isFiltered } from "../api.js";
 import { formatNumber, formatSize } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
@@ -22,10 +22,14 @@ const formatPaths = ({ paths }) => PATHS.filter((path) => paths[path]).map((path
 /** @param {ServiceTraffic} traffic */
 const formatBytes = (traffic) => `${formatSize(traffic.bytes_sent)} / ${formatSize(traffic.bytes_received)}`;
 
-/** @param {Service} service */
-function providerState({ declared, provider_count: total, ready_count: ready, user_count: users }) {
+/**
+ * @param {Service} service
+ * @param {string} [where]
+ */
+function providerState({ declared, provider_count: total, ready_count: ready, user_count: users }, where) {
   if (!declared) return html`<${State} tone="bad">not declared<//>`;
   // A filter or a site token may hide the providers that these users reach.
+  if (!total && isFiltered(where)) return html`<${State} tone="idle">none on these workers<//>`;
   if (!total) return html`<${State} tone=${users ? "warn" : "idle"}>none<//>`;
   return html`<${State} tone=${ready === total ? "ok" : ready ? "warn" : "bad"}>${formatNumber(ready)} of ${formatNumber(total)} ready<//>`;
 }
@@ -44,9 +48,12 @@ function instanceUsage({ declared, allow }, user) {
   return html`<div key=${user.instance}><${State} tone=${failing ? "bad" : paths && !offline ? "ok" : "warn"}>${user.instance}: ${text}<//></div>`;
 }
 
-/** @param {Service} service */
-function usedBy(service) {
-  if (!service.used_by.length) return html`<span class="muted">nobody</span>`;
+/**
+ * @param {Service} service
+ * @param {string} [where]
+ */
+function usedBy(service, where) {
+  if (!service.used_by.length) return html`<span class="muted">${isFiltered(where) ? "none on these workers" : "nobody"}</span>`;
   const failingFirst = [...service.used_by].sort((a, b) => b.failing_count - a.failing_count);
   const more = failingFirst.length - MAX_LISTED_INSTANCES;
   return html`
@@ -58,15 +65,15 @@ function usedBy(service) {
 export function Services({ query: { where, after } }) {
   /** @type {Live<import("../api.js").Page<Service>>} */
   const live = useLive(() => getPage("services", { where, after, limit: PAGE_SIZE }), [where, after]);
-  const empty = where ? "No task on these workers serves or uses a service." : html`No services. A flow declares them with <code>serves</code> and <code>uses</code>.`;
+  const empty = isFiltered(where) ? "No task on these workers serves or uses a service." : html`No services. A flow declares them with <code>serves</code> and <code>uses</code>.`;
   return html`
     <${Heading} title="Services"><${SelectorBox} /><//>
     <${Panel} title="All services" id="services">
       ${renderLive(live, ({ items, next }) => html`
         ${table(items, { key: (item) => item.service, empty }, [
           ["Name", (item) => html`<a href=${link("services", item.service, { where })}>${item.service}</a>`],
-          ["Providers", providerState],
-          ["Used by", usedBy],
+          ["Providers", (item) => providerState(item, where)],
+          ["Used by", (item) => usedBy(item, where)],
           ["Open", (item) => formatNumber(item.open), "number wide"],
           ["Connections", (item) => formatNumber(item.connections), "number wide"],
           ["Sent / received", formatBytes, "number wide"],
@@ -101,12 +108,13 @@ export function ServiceView({ name, query: { where } }) {
   const path = `apps/${encodeURIComponent(app)}/services/${encodeURIComponent(rest.join("/"))}`;
   /** @type {Live<ServiceDetails>} */
   const live = useLive(() => get(path, { where, limit: PAGE_SIZE }), [name, where]);
+  const empty = (/** @type {string} */ verb) => (isFiltered(where) ? "None on these workers." : `No task ${verb} this service.`);
   return html`
     <${Heading} title=${name} parent=${["Services", link("services", "", { where })]}><${SelectorBox} /><//>
     ${renderLive(live, (service) => html`
       <div class="columns">
         <${Panel} title="Providers" id="providers">
-          ${table(service.providers, { key: (task) => task.task, empty: "No task serves this service." }, [
+          ${table(service.providers, { key: (task) => task.task, empty: empty("serves") }, [
             ["Task", taskLink],
             ["Worker", workerLink],
             ["State", (task) => html`<${State} tone=${task.ready ? "ok" : "warn"}>${task.ready ? "ready" : "not ready"}<//>${detail(task.reason)}`],
@@ -124,7 +132,7 @@ export function ServiceView({ name, query: { where } }) {
         <//>
       </div>
       <${Panel} title="Users" id="users">
-        ${table(service.users, { key: (user) => `${user.task}/${user.name}`, empty: "No task uses this service." }, [
+        ${table(service.users, { key: (user) => `${user.task}/${user.name}`, empty: empty("uses") }, [
           ["Task", taskLink],
           ["Worker", workerLink],
           ["Reach", (user) => user.reach, "wide"],
