@@ -1,6 +1,7 @@
 // The components that all views share: headings, panels, tables and form controls.
 
 import { useEffect } from "preact/hooks";
+import { hasScope, isSiteLimited } from "./api.js";
 import { formatAgo, formatDateTime, tidyLegacyText, toSentence } from "./format.js";
 import { html } from "./html.js";
 import { currentRoute, withQuery } from "./route.js";
@@ -37,6 +38,13 @@ export const renderMessage = (text) => tidyLegacyText(text).split(/`([^`]+)`/).m
 
 /** @param {{children?: Content}} props */
 export const Note = ({ children }) => html`<p class="note">${children}</p>`;
+
+/**
+ * Returns advice on a command that changes the whole cluster, unless the session could not follow it.
+ * @param {"operate" | "admin"} scope The scope that the command needs.
+ * @param {string} text
+ */
+export const advice = (scope, text) => hasScope(scope) && !isSiteLimited() && renderMessage(text);
 
 /**
  * Renders live data, or a loading or error message. Stale data is greyed out.

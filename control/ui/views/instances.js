@@ -1,11 +1,11 @@
 // The list of instances.
 
-import { get, getPage } from "../api.js";
+import { get, getPage, isSiteLimited } from "../api.js";
 import { loadStatus } from "../connection.js";
 import { formatNumber } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, PAGE_SIZE, Pager, Panel, detail, relativeTime, renderLive, table } from "../parts.js";
+import { Heading, PAGE_SIZE, Pager, Panel, advice, detail, relativeTime, renderLive, table } from "../parts.js";
 import { link } from "../route.js";
 import { SelectorBox } from "../selector.js";
 import { Bar, Legend, State, severityTone, tallyOf, total } from "../states.js";
@@ -48,7 +48,8 @@ function version(instance) {
  * @param {{status?: Status, where?: string, brief?: boolean}} options
  */
 export function instanceTable(instances, tasks, { status, where, brief }) {
-  const empty = html`Nothing is running. Deploy an app, then: <code>longshore flow start APP</code>`;
+  const empty = isSiteLimited() ? "Nothing runs on these workers."
+    : html`Nothing is running. ${advice("operate", "Deploy an app, then: `longshore flow start APP`")}`;
   const counts = (/** @type {Instance} */ { instance, wanted, delivery }) => {
     const tally = tallyOf(tasks, instance);
     const problems = status ? problemsOfInstance(status, instance) : [];

@@ -5,7 +5,7 @@ import { loadStatus } from "../connection.js";
 import { formatCount, formatNumber, formatSource } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, Note, Panel, Select, detail, renderLive } from "../parts.js";
+import { Heading, Note, Panel, Select, advice, detail, renderLive } from "../parts.js";
 import { link, setQuery, withQuery } from "../route.js";
 import { SelectorBox, allOf, hasLabel } from "../selector.js";
 import { Bar, Legend, State, severityTone, tallyOf, total } from "../states.js";
@@ -190,19 +190,20 @@ function Groups({ fleet, where }) {
   const { labels = [], by } = fleet.data ?? {};
   const options = [...new Set([by, ...labels])].sort().map((name) => [name, name]);
   const labelSelect = labels.length > 0 && html`<${Select} label="Group by" value=${by} options=${options} onChange=${(/** @type {string} */ by) => setQuery({ by })} />`;
+  const labelAdvice = !labels.length && advice("operate", "To group workers, set a label such as `site=berlin` on the page of each.");
   return html`
     <${Panel} title="Fleet" id="fleet" tools=${labelSelect}>
       ${renderLive(fleet, (data) => {
         const groups = sortedGroups(data);
         if (!groups.length) {
           return isFiltered(where) ? html`<${Note}>No worker matches.<//>`
-            : html`<${Note}>No workers yet. To add one: <code>longshore token create NAME --scope join</code><//>`;
+            : html`<${Note}>No workers yet. ${advice("admin", "To add one: `longshore token create NAME --scope join`")}<//>`;
         }
         const isIncomplete = data.status.problems.some(({ kind }) => kind === "unchecked");
         return html`
           <ul class=${isIncomplete ? "tiles stale" : "tiles"}>${groups.map((group) => html`<${Tile} key=${group.value} group=${group} by=${by} where=${where} />`)}</ul>
           ${data.groups.omitted && html`<${Note}>And ${formatCount(data.groups.omitted, "more group")}, none with worse problems. Search or filter to see them.<//>`}
-          ${!labels.length && html`<${Note}>To group workers, set a label such as <code>site=berlin</code> on the page of each.<//>`}`;
+          ${labelAdvice && html`<${Note}>${labelAdvice}<//>`}`;
       })}
     <//>`;
 }

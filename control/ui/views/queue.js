@@ -5,7 +5,7 @@ import { currentSession, get, isSiteLimited, write } from "../api.js";
 import { formatCount, formatDateTime, formatSize, humanize, stripAnsi } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, Note, PAGE_SIZE, Pager, Panel, Select, definitionList, detail, relativeTime, renderLive, table } from "../parts.js";
+import { Heading, Note, PAGE_SIZE, Pager, Panel, Select, advice, definitionList, detail, relativeTime, renderLive, table } from "../parts.js";
 import { link, setQuery, withQuery } from "../route.js";
 import { Bar, Legend, State } from "../states.js";
 
@@ -29,7 +29,7 @@ const entryState = ({ state }) => html`<${State} tone=${TONES[state] ?? "idle"}>
 export function Queue({ query: { after } }) {
   /** @type {Live<QueueEntry[]>} */
   const live = useLive(() => get("queue"), []);
-  const empty = html`Nothing is queued. <code>exec --queue</code> and <code>file send --queue</code> reach workers that are off.`;
+  const empty = html`Nothing is queued. ${advice("admin", "`exec --queue` and `file send --queue` reach workers that are off.")}`;
   const renderPage = (/** @type {QueueEntry[]} */ entries) => {
     const newestFirst = [...entries].reverse();
     const rest = newestFirst.slice(newestFirst.findIndex(({ id }) => id === after) + 1);

@@ -4,7 +4,7 @@ import { getPage } from "../api.js";
 import { formatCount, formatNames } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, PAGE_SIZE, Pager, Panel, detail, relativeTime, renderLive, table } from "../parts.js";
+import { Heading, PAGE_SIZE, Pager, Panel, advice, detail, relativeTime, renderLive, table } from "../parts.js";
 import { link } from "../route.js";
 import { State } from "../states.js";
 
@@ -22,7 +22,7 @@ function secretState({ key_missing: isKeyMissing, outdated_tasks: outdated, with
 export function Secrets({ query: { after } }) {
   /** @type {import("../live.js").Live<import("../api.js").Page<Secret>>} */
   const live = useLive(() => getPage("secrets", { after, limit: PAGE_SIZE }), [after]);
-  const empty = html`No secrets. To store one: <code>longshore secret put APP/NAME</code>`;
+  const empty = html`No secrets. ${advice("operate", "To store one: `longshore secret put APP/NAME`")}`;
   return html`
     <${Heading} title="Secrets" />
     <${Panel} title="By app and name" id="secrets" tools=${html`<span class="muted">Values are never shown</span>`}>

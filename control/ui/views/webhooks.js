@@ -4,7 +4,7 @@ import { get } from "../api.js";
 import { formatAgo, formatDuration, formatNumber } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
-import { Heading, Panel, chips, detail, relativeTime, renderLive, table } from "../parts.js";
+import { Heading, Panel, advice, chips, detail, relativeTime, renderLive, table } from "../parts.js";
 import { State } from "../states.js";
 
 /** @import { Webhook } from "api" */
@@ -21,7 +21,7 @@ function webhookState({ name, error, failing_since: failingSince, stopped_since:
 export function Webhooks() {
   /** @type {import("../live.js").Live<Webhook[]>} */
   const live = useLive(() => get("webhooks"), []);
-  const empty = html`No webhooks. To send alerts to a chat or pager: <code>longshore webhook add NAME URL</code>`;
+  const empty = html`No webhooks. ${advice("admin", "To send alerts to a chat or pager: `longshore webhook add NAME URL`")}`;
   return html`
     <${Heading} title="Webhooks" />
     <${Panel} title="Receivers" id="webhooks" tools=${html`<span class="muted">URLs are never shown</span>`}>
