@@ -69,8 +69,10 @@ export function NodeView({ name, query }) {
  * @param {Status} status Limited to the node, but for the problems of the whole cluster.
  * @param {Node} node
  */
-const problemsOf = ({ problems }, { name, roles }) =>
-  problems.filter((problem) => (roles.includes("worker") ? ["worker", "instance", "service"].includes(problem.subject) : problem.subject === "control_node" && problem.name === name));
+function problemsOf({ problems }, { id, name, roles }) {
+  if (!roles.includes("worker")) return problems.filter((problem) => problem.subject === "control_node" && problem.name === name);
+  return problems.filter((problem) => problem.node === id || ["worker", "instance", "service"].includes(problem.subject));
+}
 
 /** @param {Node} node */
 const details = (node) => definitionList([

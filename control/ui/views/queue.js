@@ -7,6 +7,7 @@ import { html } from "../html.js";
 import { useLive } from "../live.js";
 import { Heading, Note, PAGE_SIZE, Pager, Panel, Select, advice, definitionList, detail, relativeTime, renderLive, table } from "../parts.js";
 import { link, setQuery, withQuery } from "../route.js";
+import { SelectorBox } from "../selector.js";
 import { Bar, Legend, State } from "../states.js";
 
 /** @import { QueueDetails, QueueEntry, QueueTarget } from "api" */
@@ -26,10 +27,11 @@ const describe = ({ command, name, to }) => command?.map(quote).join(" ") ?? (to
 const entryState = ({ state }) => html`<${State} tone=${TONES[state] ?? "idle"}>${humanize(state)}<//>`;
 
 /** @param {import("../app.js").ViewProps} props */
-export function Queue({ query: { after } }) {
+export function Queue({ query: { where, after } }) {
   /** @type {Live<QueueEntry[]>} */
-  const live = useLive(() => get("queue"), []);
-  const empty = html`Nothing is queued. ${advice("admin", "`exec --queue` and `file send --queue` reach workers that are off.")}`;
+  const live = useLive(() => get("queue", { where }), [where]);
+  const empty = where ? "Nothing is queued for these workers."
+    : html`Nothing is queued. ${advice("admin", "`exec --queue` and `file send --queue` reach workers that are off.")}`;
   const renderPage = (/** @type {QueueEntry[]} */ entries) => {
     const newestFirst = [...entries].reverse();
     const rest = newestFirst.slice(newestFirst.findIndex(({ id }) => id === after) + 1);
@@ -42,7 +44,9 @@ export function Queue({ query: { after } }) {
       ])}
       <${Pager} next=${rest.length > PAGE_SIZE ? rest[PAGE_SIZE - 1].id : null} names=${["Newest", "Older"]} />`;
   };
-  return html`<${Heading} title="Queue" /><${Panel} title="Commands and files" id="queue">${renderLive(live, renderPage)}<//>`;
+  return html`
+    <${Heading} title="Queue"><${SelectorBox} /><//>
+    <${Panel} title=${where ? "With their outcomes on matching workers" : "Commands and files"} id="queue">${renderLive(live, renderPage)}<//>`;
 }
 
 /** @param {QueueEntry} entry */
