@@ -26,7 +26,8 @@ import { MAX_PROBLEMS, Problems, describeKind, problemsOfInstance } from "./prob
  * @property {boolean} matchesNothing Whether the filter and the session's selector leave no node.
  */
 
-const MAX_GROUPS = 48;
+/** With more groups, only those with problems have a tile until the user asks for all. */
+const MAX_GROUPS = 64;
 const MAX_TILE_VERSIONS = 3;
 const MAX_LISTED_PROBLEMS = 8;
 const MAX_LOADED_INSTANCES = 100;
@@ -42,11 +43,11 @@ let defaultLabel = DEFAULT_GROUP_LABELS[0];
  * @param {import("../route.js").Route["query"]} query
  * @returns {Promise<Fleet>}
  */
-async function loadFleet({ where, by: selectedLabel, problems }) {
+async function loadFleet({ where, by: selectedLabel, problems, groups: allGroups }) {
   const workers = allOf(where, "role=worker");
   const loadBy = (/** @type {string} */ by) => Promise.all([
     loadStatus({ where, by, limit: problems ? MAX_PROBLEMS : MAX_LISTED_PROBLEMS }),
-    get("summary/nodes", { where: workers, by: `label:${by}`, states: true, problems: true, versions: true, limit: MAX_GROUPS }),
+    get("summary/nodes", { where: workers, by: `label:${by}`, states: true, problems: true, versions: true, limit: allGroups ? null : MAX_GROUPS }),
   ]);
   // Guessing the label saves a round trip.
   const guess = selectedLabel || defaultLabel;
@@ -148,7 +149,8 @@ const naturalKey = (text) => text.normalize("NFD").toLowerCase().replace(/\d+/g,
  */
 function sortedGroups({ status, groups }) {
   const affected = new Map(Object.entries(status.groups ?? {}));
-  const others = Object.keys(groups.states ?? {}).filter((value) => !affected.has(value));
+  // A truncated summary has the largest groups. Sorted by name, they would look like a list with gaps.
+  const others = groups.omitted ? [] : Object.keys(groups.counts).filter((value) => !affected.has(value));
   const all = [
     ...[...affected].map(([value, { workers, severity, problems, services = [] }]) => {
       const tally = tallyOf(groups, value);
@@ -159,7 +161,8 @@ function sortedGroups({ status, groups }) {
     ...others.map((value) => ({ value, workers: tallyOf(groups, value), problems: {}, services: [], tone: "" })),
   ].map((group) => ({ ...group, versions: groups.versions?.[group.value] ?? [], order: naturalKey(group.value) }));
   const rank = (/** @type {{tone: string}} */ { tone }) => ["bad", "warn", ""].indexOf(tone);
-  return all.sort((a, b) => rank(a) - rank(b) || Number(a.order > b.order) - Number(a.order < b.order)).slice(0, MAX_GROUPS);
+  all.sort((a, b) => rank(a) - rank(b) || Number(a.order > b.order) - Number(a.order < b.order));
+  return groups.omitted ? all.slice(0, MAX_GROUPS) : all;
 }
 
 /** @param {{group: ReturnType<typeof sortedGroups>[number], by: string, where?: string}} props */
@@ -195,14 +198,16 @@ function Groups({ fleet, where }) {
     <${Panel} title="Fleet" id="fleet" tools=${labelSelect}>
       ${renderLive(fleet, (data) => {
         const groups = sortedGroups(data);
-        if (!groups.length) {
+        if (!groups.length && !data.groups.total) {
           return isFiltered(where) ? html`<${Note}>No worker matches.<//>`
             : html`<${Note}>No workers yet. ${advice("admin", "To add one: `longshore token create NAME --scope join`")}<//>`;
         }
+        const hidden = data.groups.omitted ? Object.keys(data.groups.counts).length + data.groups.omitted - groups.length : 0;
         const isIncomplete = data.status.problems.some(({ kind }) => kind === "unchecked");
         return html`
           <ul class=${isIncomplete ? "tiles stale" : "tiles"}>${groups.map((group) => html`<${Tile} key=${group.value} group=${group} by=${by} where=${where} />`)}</ul>
-          ${data.groups.omitted && html`<${Note}>And ${formatCount(data.groups.omitted, "more group")}, none with worse problems. Search or filter to see them.<//>`}
+          ${hidden > 0 && html`
+            <${Note}>${formatCount(hidden, "group")} not shown. Those with problems come first. <a href=${withQuery({ groups: "all" })}>Show all</a><//>`}
           ${labelAdvice && html`<${Note}>${labelAdvice}<//>`}`;
       })}
     <//>`;
