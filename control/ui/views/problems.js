@@ -3,7 +3,7 @@
 import { Action } from "../actions.js";
 import { isSiteLimited, write } from "../api.js";
 import { loadStatus } from "../connection.js";
-import { formatNumber, humanize } from "../format.js";
+import { formatNames, formatNumber, humanize } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
 import { Note, Panel, detail, relativeTime, renderLive } from "../parts.js";
@@ -81,6 +81,10 @@ export function OwnProblems({ where, select }) {
   return html`<${Panel} title="Needs attention" id="problems">${renderLive(live, (status) => problemList(select(status), where))}<//>`;
 }
 
+/** @param {Status["problems"][number]} problem */
+const siteNames = ({ sites = [], more_sites: more = 0 }) => sites.length > 0 && html`
+  <div class="detail sites">${sites.length === 1 ? "Site" : "Sites"} ${formatNames(sites, sites.length + more)}</div>`;
+
 /**
  * @param {Status["problems"]} problems
  * @param {string} [where]
@@ -91,7 +95,7 @@ const problemList = (problems, where) => html`
       <li data-kind=${problem.kind}>
         <a href=${problemLink(problem, where)}>
           ${relativeTime(problem.since)}
-          <${State} tone=${severityTone(problem.severity)}>${problem.message}<//>${detail(problem.detail)}
+          <${State} tone=${severityTone(problem.severity)}>${problem.message}<//>${siteNames(problem)}${detail(problem.detail)}
         </a>
         ${detail(problem.advice)}
         ${problem.dismissible && dismissButton(problem)}
