@@ -76,7 +76,8 @@ function Shell({ session, replaced }) {
   const [isMenuOpen, setMenuOpen] = useState(false);
   const main = () => document.querySelector("main");
   useEffect(() => {
-    main()?.focus({ preventScroll: true });
+    // A new filter leads back to the first page, while the user may still be typing.
+    if (!document.activeElement?.matches("input")) main()?.focus({ preventScroll: true });
     scrollTo(0, 0);
   }, [route.section, route.name, route.query.after]);
   return html`

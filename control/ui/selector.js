@@ -1,6 +1,6 @@
 // The search box, which takes words or a selector, and helpers that build selectors.
 
-import { useEffect, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { asApiError, get } from "./api.js";
 import { html } from "./html.js";
 import { submitHandler } from "./parts.js";
@@ -69,18 +69,29 @@ export function SelectorBox() {
 }
 
 /**
- * @param {{id?: string, name: string, label: string, value: string, placeholder: string, error?: string, onSubmit: unknown}} props
+ * @param {{id?: string, name: string, label: string, value: string, placeholder: string, error?: string,
+ *   onSubmit: ReturnType<typeof submitHandler>}} props
  * The key `/` focuses the box with the default id.
  */
 export function SearchBox({ id = "search", name, label, value, placeholder, error, onSubmit }) {
   const [text, setText] = useState(value);
-  useEffect(() => setText(value), [value]);
+  const submitted = useRef(/** @type {string | null} */ (null));
+  useLayoutEffect(() => {
+    // A submitted text comes back through the URL a moment later, and must not replace what was typed since.
+    if (submitted.current?.trim() !== value.trim()) setText(value);
+    submitted.current = null;
+  }, [value]);
+  const handleSubmit = (/** @type {Parameters<typeof onSubmit>[0]} */ event) => {
+    submitted.current = String(new FormData(event.currentTarget).get(name));
+    setText(submitted.current);
+    onSubmit(event);
+  };
   const onInput = (/** @type {{currentTarget: HTMLInputElement}} */ { currentTarget: input }) => {
     setText(input.value);
     if (!input.value) input.form?.requestSubmit();
   };
   return html`
-    <form class="search" role="search" aria-label=${label} onSubmit=${onSubmit}>
+    <form class="search" role="search" aria-label=${label} onSubmit=${handleSubmit}>
       <input id=${id} type="search" name=${name} aria-label=${label} placeholder=${placeholder} value=${text} onInput=${onInput}
         aria-invalid=${Boolean(error)} aria-keyshortcuts=${id === "search" ? "/" : null} autocomplete="off" autocapitalize="off" spellcheck=${false} />
       ${error && html`<pre class="error" role="alert">${error}</pre>`}
