@@ -25,6 +25,8 @@ import { renderMessage, submitHandler } from "./parts.js";
  * @property {boolean} [destructive]
  */
 
+const PREVIEW_RETRY_DELAY_MS = 2000;
+
 /**
  * Opens the confirmation dialog. Its content stays fixed, even if the underlying data changes while it is open.
  * @param {Confirmation} confirmation
@@ -70,15 +72,20 @@ export function ConfirmationHost() {
 }
 
 /**
- * Loads an action's preview when its dialog opens, and again on `reload`.
+ * Loads an action's preview when its dialog opens, and again on `reload`. It keeps trying during an outage.
  * @param {Confirmation["preview"]} load
  */
 function usePreview(load) {
-  const [state, setState] = useState(/** @type {{preview?: Preview, failure?: string}} */ ({}));
+  const [state, setState] = useState(/** @type {{preview?: Preview, failure?: ApiError}} */ ({}));
   const reload = async () => {
-    if (load) setState(await load().then((preview) => ({ preview }), (caught) => ({ failure: asApiError(caught).message })));
+    if (load) setState(await load().then((preview) => ({ preview }), (caught) => ({ failure: asApiError(caught) })));
   };
   useLayoutEffect(() => void reload(), []);
+  useLayoutEffect(() => {
+    if (!state.failure?.isOutage) return;
+    const timer = setTimeout(reload, PREVIEW_RETRY_DELAY_MS);
+    return () => clearTimeout(timer);
+  }, [state]);
   return { ...state, isMissing: Boolean(load && !state.preview), reload };
 }
 
@@ -91,6 +98,8 @@ function Dialog({ confirmation, onResult, onClose }) {
   const [dangers, setDangers] = useState(/** @type {Danger[]} */ ([]));
   const { preview, failure, isMissing, reload } = usePreview(confirmation.preview);
   useLayoutEffect(() => dialog.current?.showModal(), []);
+  // A dialog belongs to its view, which the browser's Back button leaves.
+  useEvent("hashchange", () => dialog.current?.close());
   const handleSubmit = submitHandler(async (fields) => {
     setProgress({ busy: true, error: "" });
     try {
@@ -125,7 +134,7 @@ function Dialog({ confirmation, onResult, onClose }) {
       <form onSubmit=${handleSubmit} onInput=${() => setDangers([])}>
         <h2 id="dialog-title">${confirmation.title}</h2>
         ${isMissing && !failure && html`<p class="muted loading">Checking what would change…</p>`}
-        ${failure && html`<p class="error" role="alert">${renderMessage(toSentence(failure))}</p>`}
+        ${failure && html`<p class="error" role="alert">${renderMessage(toSentence(failure.message))}${failure.isOutage && " Trying again…"}</p>`}
         ${preview?.content}
         ${confirmation.children}
         ${dangers.length > 0 && html`

@@ -27,6 +27,11 @@ export class ApiError extends Error {
     this.outcome = outcome;
     this.dangers = dangers;
   }
+
+  /** Whether the same request may succeed later, as opposed to having been rejected. */
+  get isOutage() {
+    return this.status === 0 || this.status >= 500;
+  }
 }
 
 /** @param {unknown} error */

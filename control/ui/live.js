@@ -69,8 +69,7 @@ export function useLive(load, inputs, interval = POLL_INTERVAL_MS) {
         staleTimer = setTimeout(() => setLive((previous) => ({ ...previous, stale: true })), delay + STALE_GRACE_MS);
       } else {
         // The last data is still useful during an outage, but not after the server has rejected the request.
-        const isOutage = result.status === 0 || result.status >= 500;
-        setLive((previous) => ({ ...(isOutage && previous.key === key && previous), key, error: result, stale: true }));
+        setLive((previous) => ({ ...(result.isOutage && previous.key === key && previous), key, error: result, stale: true }));
       }
       pollTimer = setTimeout(poll, "data" in result ? delay : POLL_INTERVAL_MS);
     };
