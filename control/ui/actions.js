@@ -120,6 +120,8 @@ function Dialog({ confirmation, onResult, onClose }) {
   });
   // A second press of Enter must not accept a danger that was not read.
   useLayoutEffect(() => void (dangers.length > 0 && cancel.current?.focus()), [dangers]);
+  // The confirm button has lost the focus while it was disabled.
+  useLayoutEffect(() => void (error && !dialog.current?.contains(document.activeElement) && cancel.current?.focus()), [error]);
   const handleClose = () => {
     // After a click in the dialog, Chromium restores a field's focus but not its caret, and ignores typing.
     const field = document.activeElement;

@@ -5,6 +5,7 @@ import { useEffect, useState } from "preact/hooks";
 import { ConfirmationHost } from "./actions.js";
 import { SESSION_STORAGE_KEY, asApiError, currentSession, signIn } from "./api.js";
 import { ConnectionBanner, loadContact } from "./connection.js";
+import { keepFocus } from "./focus.js";
 import { formatDateTime, toSentence } from "./format.js";
 import { html } from "./html.js";
 import { useEvent, useLive } from "./live.js";
@@ -157,4 +158,5 @@ addEventListener("keydown", (event) => {
   search.focus();
 });
 applyTheme();
+keepFocus();
 render(html`<${App} signInError=${(await finishLogin()) || (await redeemSignInCode())} />`, document.body);
