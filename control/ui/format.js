@@ -27,6 +27,15 @@ export function formatNames(names, count = names.length) {
 /** @param {string} name An identifier from the API, such as `not_connected`. */
 export const humanize = (name) => name.replaceAll("_", " ");
 
+/**
+ * Makes visible what a page would collapse or hide: blanks at the ends or in a row, other white space, and control
+ * characters.
+ * @param {string} key
+ */
+export const formatKey = (key) => key
+  .replace(/^ +| +$| {2,}/g, (blanks) => "␣".repeat(blanks.length))
+  .replace(/[^\S ]|[\p{Cc}\p{Cf}]/gu, (character) => ({ "\t": "\\t", "\n": "\\n" })[character] ?? `\\u{${character.codePointAt(0)?.toString(16)}}`);
+
 /** @param {string} text A message from the API, which starts in lower case. */
 export const toSentence = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (/[.?!]$/.test(text) ? "" : ".");
 

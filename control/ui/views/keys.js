@@ -2,7 +2,7 @@
 
 import { Action } from "../actions.js";
 import { ApiError, get, hasScope, write } from "../api.js";
-import { formatNumber, formatSize } from "../format.js";
+import { formatKey, formatNumber, formatSize } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
 import { Heading, Note, PAGE_SIZE, Pager, Panel, definitionList, renderLive, submitHandler, table } from "../parts.js";
@@ -24,7 +24,7 @@ const POLL_INTERVAL_MS = 5000;
 async function writeIfUnchanged(condition, operation) {
   const { succeeded } = await write("POST", "kv/txn", { if: [condition], then: [operation] });
   if (!succeeded) throw new ApiError(condition.absent ? "this key already exists" : "the key has changed since it was loaded", 409, "not_done");
-  return `${operation.delete ? "Deleted" : "Saved"} ${condition.key}.`;
+  return `${operation.delete ? "Deleted" : "Saved"} ${formatKey(condition.key)}.`;
 }
 
 /** @param {import("../app.js").ViewProps} props */
@@ -47,10 +47,10 @@ function KeyListView({ prefix, after }) {
         <label>Value <textarea name="value" rows="6" /></label>
       <//>
     <//>
-    <${Panel} title=${prefix ? `Starting with ${prefix}` : "All keys"} id="keys">
+    <${Panel} title=${prefix ? `Starting with ${formatKey(prefix)}` : "All keys"} id="keys">
       ${renderLive(live, ({ entries, more }) => html`
         ${table(entries, { key: (entry) => entry.key, empty: "No keys." }, [
-          ["Key", ({ key }) => html`<a href=${link("keys", "", { key })}>${key}</a>`],
+          ["Key", ({ key }) => html`<a href=${link("keys", "", { key })}>${formatKey(key)}</a>`],
           ["Value", preview],
           ["Revision", (entry) => formatNumber(entry.revision), "number wide"],
         ])}
@@ -65,7 +65,7 @@ function KeyView({ name }) {
   const live = useLive(() => get("kv", { prefix: name, limit: 1 }), [name], POLL_INTERVAL_MS);
   const entry = live.data?.entries.find(({ key }) => key === name);
   return html`
-    <${Heading} title=${name} parent=${["Keys", link("keys")]}>${entry && html`<${Actions} ...${{ entry }} />`}<//>
+    <${Heading} title=${formatKey(name)} parent=${["Keys", link("keys")]}>${entry && html`<${Actions} ...${{ entry }} />`}<//>
     ${renderLive(live, () => !entry ? html`<${Note}>There is no such key.<//>` : html`
       <div class="columns">
         <div>
@@ -105,10 +105,10 @@ function Actions({ entry }) {
   };
   return html`
     ${!uneditableReason(entry) && html`
-      <${Action} label="Edit" confirm="Save" title="Edit ${key}" run=${save}>
+      <${Action} label="Edit" confirm="Save" title="Edit ${formatKey(key)}" run=${save}>
         <label>Value <textarea name="value" rows="10" defaultValue=${value} /></label>
       <//>`}
-    <${Action} label="Delete" destructive title="Delete ${key}?" run=${remove}>
+    <${Action} label="Delete" destructive title="Delete ${formatKey(key)}?" run=${remove}>
       <p>This cannot be undone.</p>
     <//>`;
 }
