@@ -105,14 +105,15 @@ function Dialog({ confirmation, onResult, onClose }) {
     try {
       if (preview && !(await preview.isCurrent())) {
         setDangers([]);
-        await reload();
         throw new ApiError("something has changed since this dialog opened. Check the new plan above", 409, "not_done");
       }
       onResult(await accepting(dangers, () => confirmation.run(fields)));
       dialog.current?.close();
     } catch (caught) {
-      const refused = asApiError(caught).dangers;
+      const { dangers: refused, status } = asApiError(caught);
       if (refused.length > 0) setDangers([...dangers, ...refused]);
+      // After a conflict, the preview shows what another attempt would do.
+      else if (status === 409) await reload();
       setProgress({ busy: false, error: refused.length > 0 ? "" : describeFailure(caught) });
       if (!dialog.current?.open) onResult(describeFailure(caught));
     }

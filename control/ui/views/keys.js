@@ -58,12 +58,21 @@ function KeyListView({ prefix, after }) {
     <//>`;
 }
 
+/**
+ * @param {string} name
+ * @param {"local" | "linearizable"} consistency
+ */
+async function loadEntry(name, consistency = "local") {
+  // Query by prefix, because a browser would normalize a key such as `..` in a URL path.
+  /** @type {KeyList} */
+  const { entries } = await get("kv", { prefix: name, limit: 1, consistency });
+  return entries.find(({ key }) => key === name);
+}
+
 /** @param {{name: string}} props */
 function KeyView({ name }) {
-  // Query by prefix, because a browser would normalize a key such as `..` in a URL path.
-  /** @type {Live<KeyList>} */
-  const live = useLive(() => get("kv", { prefix: name, limit: 1 }), [name], POLL_INTERVAL_MS);
-  const entry = live.data?.entries.find(({ key }) => key === name);
+  const live = useLive(async () => ({ entry: await loadEntry(name) }), [name], POLL_INTERVAL_MS);
+  const entry = live.data?.entry;
   return html`
     <${Heading} title=${formatKey(name)} parent=${["Keys", link("keys")]}>${entry && html`<${Actions} ...${{ entry }} />`}<//>
     ${renderLive(live, () => !entry ? html`<${Note}>There is no such key.<//>` : html`
@@ -94,21 +103,36 @@ function KeyView({ name }) {
 const uneditableReason = ({ value, encoding }) =>
   encoding !== "utf8" ? "it is binary" : value.includes("\r") && "a browser would change its line endings (CR)";
 
+/** @param {Entry} [current] */
+const changeWarning = (current) => html`
+  <div class="banner warn" role="alert">
+    <p>${current ? `Its value is now${current.encoding === "base64" ? ", in base64" : ""}:` : "The key has been deleted meanwhile."}</p>
+    ${current && html`<pre tabindex="0">${current.value}</pre>`}
+  </div>`;
+
 /** @param {{entry: Entry}} props */
 function Actions({ entry }) {
-  const { key, value, revision, lease } = entry;
-  const save = (/** @type {Record<string, string>} */ { value }) => writeIfUnchanged({ key, revision }, { put: key, value, lease });
+  const { key } = entry;
+  /** @type {Entry | undefined} The state that the dialog has shown last. Only that may be replaced. */
+  let shown = entry;
+  const preview = async () => {
+    shown = await loadEntry(key, "linearizable");
+    // The write checks this itself.
+    return { content: shown?.revision !== entry.revision && changeWarning(shown), isCurrent: async () => true };
+  };
+  const condition = () => (shown ? { key, revision: shown.revision } : { key, absent: true });
+  const save = (/** @type {Record<string, string>} */ { value }) => writeIfUnchanged(condition(), { put: key, value, lease: shown?.lease });
   const remove = async () => {
-    const message = await writeIfUnchanged({ key, revision }, { delete: key });
+    const message = await writeIfUnchanged(condition(), { delete: key });
     location.replace(link("keys"));
     return message;
   };
   return html`
     ${!uneditableReason(entry) && html`
-      <${Action} label="Edit" confirm="Save" title="Edit ${formatKey(key)}" run=${save}>
-        <label>Value <textarea name="value" rows="10" defaultValue=${value} /></label>
+      <${Action} label="Edit" confirm="Save" title="Edit ${formatKey(key)}" preview=${preview} run=${save}>
+        <label>Value <textarea name="value" rows="10" defaultValue=${entry.value} /></label>
       <//>`}
-    <${Action} label="Delete" destructive title="Delete ${formatKey(key)}?" run=${remove}>
+    <${Action} label="Delete" destructive title="Delete ${formatKey(key)}?" preview=${preview} run=${remove}>
       <p>This cannot be undone.</p>
     <//>`;
 }
