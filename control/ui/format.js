@@ -76,8 +76,8 @@ export const formatAgo = (time) => `${formatDuration(Date.now() - new Date(time)
  */
 export const formatDateTime = (time) => new Date(time).toLocaleString("sv", { dateStyle: "short", timeStyle: "long" });
 
-/** @param {number | string} time */
-export const formatTime = (time) => new Date(time).toLocaleTimeString("sv");
+/** @param {number | string} time Local time, as `08:14:02`. */
+export const formatTime = (time) => new Date(time).toTimeString().slice(0, 8);
 
 /** @param {string} text A program's output, which may contain ANSI escape sequences. */
 // eslint-disable-next-line no-control-regex

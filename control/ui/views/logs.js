@@ -5,13 +5,13 @@ import { ApiError, asApiError, queryString, stream } from "../api.js";
 import { formatCount, formatDateTime, formatSize, formatTime, stripAnsi, toSentence } from "../format.js";
 import { html } from "../html.js";
 import { useVisible } from "../live.js";
-import { Note, Panel, Select, renderMessage, submitHandler } from "../parts.js";
+import { Note, Panel, Select, lazyTitle, renderMessage, submitHandler } from "../parts.js";
 import { setQuery } from "../route.js";
 import { SearchBox } from "../selector.js";
 import { State } from "../states.js";
 
 /** @import { LogEntry } from "api" */
-/** @typedef {LogEntry & {number: number}} Line */
+/** @import { Content } from "../html.js" */
 
 const TAIL_LINES = 200;
 const MAX_LINES = 1000;
@@ -32,7 +32,7 @@ const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 /**
  * A scrollable box that follows new text, unless the user has scrolled up.
- * @param {{label: string, children?: import("../html.js").Content}} props
+ * @param {{label: string, children?: Content}} props
  */
 export function Output({ label, children }) {
   const box = useRef(/** @type {HTMLElement | null} */ (null));
@@ -46,9 +46,13 @@ export function Output({ label, children }) {
   return html`<div class="output" ref=${box} role="group" aria-label=${label} tabindex="0" onScroll=${onScroll}>${children}</div>`;
 }
 
-/** @param {string} path The log's route, with its filters. */
-function useLog(path) {
-  const empty = { lines: /** @type {Line[]} */ ([]), status: "connecting", error: "" };
+/**
+ * Renders each line once, when it arrives. Preact then skips the lines that it already shows.
+ * @param {string} path The log's route, with its filters.
+ * @param {(entry: LogEntry, key: number) => Content} renderLine
+ */
+function useLog(path, renderLine) {
+  const empty = { lines: /** @type {Content[]} */ ([]), status: "connecting", error: "" };
   const [log, setLog] = useState(empty);
   useEffect(() => setLog(empty), [path]);
   // Stream only while the tab is visible: a browser allows only six connections to a server, across all tabs.
@@ -57,7 +61,7 @@ function useLog(path) {
     if (!visible) return;
     const abort = new AbortController();
     const follow = async () => {
-      /** @type {Line[]} */
+      /** @type {Content[]} */
       let lines = [];
       let number = 0;
       let status = "following";
@@ -65,7 +69,7 @@ function useLog(path) {
         if (abort.signal.aborted) return;
         const notice = batch.findLast((entry) => ["unreachable", "reachable"].includes(entry.notice))?.notice;
         if (notice) status = notice === "reachable" ? "following" : "worker unreachable";
-        lines = [...lines, ...batch.map((entry) => ({ ...entry, number: number++ }))].slice(-MAX_LINES);
+        lines = [...lines, ...batch.slice(-MAX_LINES).map((entry) => renderLine(entry, number++))].slice(-MAX_LINES);
         setLog({ lines, status, error: "" });
         await sleep(BATCH_DELAY_MS);
       }
@@ -100,6 +104,18 @@ function highlight(line, search) {
   if (!search) return line;
   const pattern = new RegExp(`(${search.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")})`, "i");
   return line.split(pattern).map((part, index) => (index % 2 ? html`<mark>${part}</mark>` : part));
+}
+
+/**
+ * @param {LogEntry} entry
+ * @param {{key: number, search: string}} options
+ */
+function logLine(entry, { key, search }) {
+  const { time, notice, stream } = entry;
+  return html`
+    <div key=${key} class="line ${notice ? "event" : stream}">
+      <time onPointerEnter=${time && lazyTitle(() => formatDateTime(time))}>${time && formatTime(time)}</time><span>${highlight(text(entry), search)}</span>
+    </div>`;
 }
 
 /**
@@ -153,7 +169,7 @@ function useDownload(path, fileName) {
 /** @param {{task: string, title: string, services: string[], query: import("../route.js").Route["query"]}} props */
 export function Logs({ task, title, services, query: { grep = "", since = "", service = "", after } }) {
   const path = `tasks/${encodeURIComponent(task)}/logs${queryString({ format: "json", grep, ignore_case: grep && true, since, service })}`;
-  const { lines, status, error } = useLog(path);
+  const { lines, status, error } = useLog(path, (entry, key) => logLine(entry, { key, search: grep }));
   const download = useDownload(path, `${task}.log`);
   const isFiltered = Boolean(grep || since || service);
   const serviceOptions = [["", "all"], ...[...new Set([...services, service])].filter(Boolean).map((name) => [name, name])];
@@ -173,12 +189,6 @@ export function Logs({ task, title, services, query: { grep = "", since = "", se
       </div>
       ${[error, download.error].map((message) => message && html`<p class="note error">${renderMessage(toSentence(message))}</p>`)}
       ${isFiltered && lines.length >= TAIL_LINES && html`<${Note}>These are the newest matches. The download has all of them.<//>`}
-      ${!lines.length ? !error && html`<${Note}>${emptyText}<//>` : html`
-        <${Output} label="Task output">
-          ${lines.map((line) => html`
-            <div key=${line.number} class="line ${line.notice ? "event" : line.stream}">
-              <time title=${line.time && formatDateTime(line.time)}>${line.time && formatTime(line.time)}</time><span>${highlight(text(line), grep)}</span>
-            </div>`)}
-        <//>`}
+      ${!lines.length ? !error && html`<${Note}>${emptyText}<//>` : html`<${Output} label="Task output">${lines}<//>`}
     <//>`;
 }
