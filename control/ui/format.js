@@ -81,7 +81,7 @@ export const formatTime = (time) => new Date(time).toTimeString().slice(0, 8);
 
 /** @param {string} text A program's output, which may contain ANSI escape sequences. */
 // eslint-disable-next-line no-control-regex
-export const stripAnsi = (text) => text.replace(/\x1b\[[0-9;?]*[A-Za-z]/g, "");
+export const stripAnsi = (text) => text.replace(/\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[ -/]*[0-~])/g, "");
 
 /**
  * Formats a version's commit and note, as in `3f2a9c1-dirty: new prices`.
