@@ -10,6 +10,7 @@ import { link, withQuery } from "../route.js";
 import { SelectorBox } from "../selector.js";
 import { Bar, Legend, State, tallyOf, total } from "../states.js";
 import { Delivery } from "./delivery.js";
+import { StoppedInstanceLogs } from "./logs.js";
 import { UnplacedTasks, describePlacement, describeReservation } from "./placement.js";
 import { RollBack, Upgrade, getInstance, postToInstance } from "./plans.js";
 import { OwnProblems, problemsOfInstance } from "./problems.js";
@@ -54,7 +55,8 @@ export function InstanceView({ name, query }) {
           ${currentRollouts(instance).map((rollout) => html`<${RolloutProgress} name=${name} rollout=${rollout} />`)}
           ${instance.wanted !== "stopped" && html`<${FailedChanges} instance=${instance} /><${OutdatedSecrets} secrets=${instance.outdated_secrets} />`}
           ${instance.delivery && html`<${Delivery} delivery=${instance.delivery} />`}
-          <${TasksAndLogs} instance=${name} query=${query} defaultTask=${failedTask(instance)} />
+          ${instance.wanted === "stopped" && !versions.total ? html`<${StoppedInstanceLogs} instance=${instance} query=${query} />`
+          : html`<${TasksAndLogs} instance=${name} query=${query} defaultTask=${failedTask(instance)} />`}
         </div>
         <div>
           <${Panel} title="Versions" id="versions">${versionTable(instance, versions, app.data)}<//>

@@ -1,22 +1,24 @@
-// The output of a task: live, searched on its worker, or downloaded.
+// The output of a task or of a stopped instance: live, searched on the workers, or downloaded.
 
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
-import { ApiError, asApiError, queryString, stream } from "../api.js";
+import { ApiError, asApiError, get, queryString, stream } from "../api.js";
 import { formatCount, formatDateTime, formatSize, formatTime, stripAnsi, toSentence } from "../format.js";
 import { html } from "../html.js";
-import { useVisible } from "../live.js";
-import { Note, Panel, Select, lazyTitle, renderMessage, submitHandler } from "../parts.js";
+import { useLive, useVisible } from "../live.js";
+import { Note, Panel, Select, lazyTitle, renderLive, renderMessage, submitHandler } from "../parts.js";
 import { setQuery } from "../route.js";
-import { SearchBox } from "../selector.js";
+import { SearchBox, allOf } from "../selector.js";
 import { State } from "../states.js";
 
-/** @import { LogEntry } from "api" */
+/** @import { Instance, LogEntry, Summary } from "api" */
 /** @import { Content } from "../html.js" */
+/** @import { Route } from "../route.js" */
 
 const TAIL_LINES = 200;
 const MAX_LINES = 1000;
 const MAX_LINE_CHARS = 4000;
 const RETRY_DELAY_MS = 3000;
+const WORKERS_POLL_INTERVAL_MS = 60000;
 /** The delay between two batches, so that a noisy task cannot freeze the page. */
 const BATCH_DELAY_MS = 100;
 /** A download fails after this long without data. */
@@ -49,9 +51,9 @@ export function Output({ label, children }) {
 /**
  * Renders each line once, when it arrives. Preact then skips the lines that it already shows.
  * @param {string} path The log's route, with its filters.
- * @param {(entry: LogEntry, key: number) => Content} renderLine
+ * @param {{tail: number, isFollowed: boolean, renderLine: (entry: LogEntry, key: number) => Content}} options
  */
-function useLog(path, renderLine) {
+function useLog(path, { tail, isFollowed, renderLine }) {
   const empty = { lines: /** @type {Content[]} */ ([]), status: "connecting", error: "" };
   const [log, setLog] = useState(empty);
   useEffect(() => setLog(empty), [path]);
@@ -64,11 +66,11 @@ function useLog(path, renderLine) {
       /** @type {Content[]} */
       let lines = [];
       let number = 0;
-      let status = "following";
-      for await (const batch of stream(`${path}&follow=forever&tail=${TAIL_LINES}`, abort)) {
+      let status = isFollowed ? "following" : "reading";
+      for await (const batch of stream(`${path}&follow=${isFollowed ? "forever" : "false"}&tail=${tail}`, abort)) {
         if (abort.signal.aborted) return;
         const notice = batch.findLast((entry) => ["unreachable", "reachable"].includes(entry.notice))?.notice;
-        if (notice) status = notice === "reachable" ? "following" : "worker unreachable";
+        if (notice && isFollowed) status = notice === "reachable" ? "following" : "worker unreachable";
         lines = [...lines, ...batch.slice(-MAX_LINES).map((entry) => renderLine(entry, number++))].slice(-MAX_LINES);
         setLog({ lines, status, error: "" });
         await sleep(BATCH_DELAY_MS);
@@ -78,13 +80,14 @@ function useLog(path, renderLine) {
       while (!abort.signal.aborted) {
         const error = await follow().then(() => null, asApiError);
         const isPermanent = PERMANENT_STATUSES.includes(error?.status ?? 0);
-        if (!abort.signal.aborted) setLog((log) => ({ ...log, status: isPermanent ? "failed" : "reconnecting", error: error?.message ?? "" }));
-        if (isPermanent) return;
+        const status = isPermanent ? "failed" : error || isFollowed ? "reconnecting" : "ended";
+        if (!abort.signal.aborted) setLog((log) => ({ ...log, status, error: error?.message ?? "" }));
+        if (status !== "reconnecting") return;
         await sleep(RETRY_DELAY_MS);
       }
     })();
     return () => abort.abort();
-  }, [visible, path]);
+  }, [visible, path, tail]);
   return log;
 }
 
@@ -108,13 +111,15 @@ function highlight(line, search) {
 
 /**
  * @param {LogEntry} entry
- * @param {{key: number, search: string}} options
+ * @param {{key: number, search: string, namesWorker: boolean}} options
  */
-function logLine(entry, { key, search }) {
+function logLine(entry, { key, search, namesWorker }) {
   const { time, notice, stream } = entry;
   return html`
     <div key=${key} class="line ${notice ? "event" : stream}">
-      <time onPointerEnter=${time && lazyTitle(() => formatDateTime(time))}>${time && formatTime(time)}</time><span>${highlight(text(entry), search)}</span>
+      <time onPointerEnter=${time && lazyTitle(() => formatDateTime(time))}>${time && formatTime(time)}</time>
+      ${namesWorker && html`<code class="worker">${entry.node_name}</code>`}
+      <span>${highlight(text(entry), search)}</span>
     </div>`;
 }
 
@@ -122,9 +127,9 @@ function logLine(entry, { key, search }) {
  * Reads a log to its end, as text with timestamps. Fails rather than return a part of it.
  * @param {string} path
  * @param {AbortSignal} signal
- * @param {(lines: number) => void} onProgress
+ * @param {{namesWorker: boolean, onProgress: (lines: number) => void}} options
  */
-async function readLog(path, signal, onProgress) {
+async function readLog(path, signal, { namesWorker, onProgress }) {
   const request = new AbortController();
   // Safari has `AbortSignal.any` only from version 17.4.
   signal.throwIfAborted();
@@ -137,7 +142,7 @@ async function readLog(path, signal, onProgress) {
     timer = startTimer();
     for (const entry of batch) {
       if (entry.notice && entry.notice !== "missed") throw new ApiError(text(entry), 503);
-      lines.push(entry.notice ? `${text(entry)}\n` : `${[entry.time, entry.stream, entry.text].filter(Boolean).join(" ")}\n`);
+      lines.push(entry.notice ? `${text(entry)}\n` : `${[entry.time, namesWorker && entry.node_name, entry.stream, entry.text].filter(Boolean).join(" ")}\n`);
     }
     onProgress(lines.length);
   }
@@ -146,16 +151,16 @@ async function readLog(path, signal, onProgress) {
 
 /**
  * @param {string} path
- * @param {string} fileName
+ * @param {{fileName: string, namesWorker: boolean}} options
  */
-function useDownload(path, fileName) {
+function useDownload(path, { fileName, namesWorker }) {
   const [state, setState] = useState(/** @type {{abort?: AbortController, lines?: number, error?: string}} */ ({}));
   useEffect(() => () => state.abort?.abort(), [state.abort]);
   const start = async () => {
     const abort = new AbortController();
     setState({ abort });
     try {
-      const href = URL.createObjectURL(await readLog(path, abort.signal, (lines) => setState({ abort, lines })));
+      const href = URL.createObjectURL(await readLog(path, abort.signal, { namesWorker, onProgress: (lines) => setState({ abort, lines }) }));
       Object.assign(document.createElement("a"), { href, download: fileName }).click();
       setTimeout(() => URL.revokeObjectURL(href), FILE_URL_LIFETIME_MS);
       setState({});
@@ -166,15 +171,36 @@ function useDownload(path, fileName) {
   return { ...state, start };
 }
 
-/** @param {{task: string, title: string, services: string[], query: import("../route.js").Route["query"]}} props */
-export function Logs({ task, title, services, query: { grep = "", since = "", service = "", after } }) {
-  const path = `tasks/${encodeURIComponent(task)}/logs${queryString({ format: "json", grep, ignore_case: grep && true, since, service })}`;
-  const { lines, status, error } = useLog(path, (entry, key) => logLine(entry, { key, search: grep }));
-  const download = useDownload(path, `${task}.log`);
+/** @param {{task: string, title: string, services: string[], query: Route["query"]}} props */
+export const TaskLogs = ({ task, ...props }) => html`<${Logs} route="tasks" name=${task} tail=${TAIL_LINES} ...${props} />`;
+
+/** @param {{instance: Instance, query: Route["query"]}} props The cluster forgets a stopped instance's tasks, but its workers keep their logs. */
+export function StoppedInstanceLogs({ instance, query }) {
+  const where = allOf(query.where, "role=worker");
+  /** @type {import("../live.js").Live<Summary>} */
+  const workers = useLive(() => get("summary/nodes", { where: allOf(where, instance.where ?? "") }), [where], WORKERS_POLL_INTERVAL_MS);
+  if (!workers.data) return renderLive(workers, () => null);
+  // `tail` applies to each worker, and a large fleet must not send far more than the page keeps.
+  const tail = Math.min(TAIL_LINES, Math.ceil(MAX_LINES / workers.data.total));
+  return html`<${Logs} route="instances" name=${instance.instance} title=${instance.instance} tail=${tail} query=${query} />`;
+}
+
+/** @param {{route: "tasks" | "instances", name: string, title: string, tail: number, services?: string[], query: Route["query"]}} props */
+function Logs({ route, name, title, tail, services = [], query: { grep = "", since = "", service = "", where, after } }) {
+  const isMerged = route === "instances";
+  const filters = queryString({ format: "json", grep, ignore_case: grep && true, since, service, where: isMerged ? where : "" });
+  const path = `${route}/${encodeURIComponent(name)}/logs${filters}`;
+  const { lines, status, error } = useLog(path, {
+    tail,
+    isFollowed: !isMerged,
+    renderLine: (entry, key) => logLine(entry, { key, search: grep, namesWorker: isMerged }),
+  });
+  const download = useDownload(path, { fileName: `${name}.log`, namesWorker: isMerged });
   const isFiltered = Boolean(grep || since || service);
   const serviceOptions = [["", "all"], ...[...new Set([...services, service])].filter(Boolean).map((name) => [name, name])];
-  const tone = ["following", "connecting"].includes(status) ? "busy" : "warn";
-  const emptyText = status === "connecting" ? "Asking the worker…" : isFiltered ? "Nothing matches." : "No output yet.";
+  const tone = status === "ended" ? "idle" : ["following", "connecting", "reading"].includes(status) ? "busy" : "warn";
+  const emptyText = ["connecting", "reading"].includes(status) ? `Asking the ${isMerged ? "workers" : "worker"}…`
+    : isFiltered ? "Nothing matches." : isMerged ? "No output." : "No output yet.";
   return html`
     <${Panel} title="Logs of ${title}" id="logs" tools=${html`<${State} tone=${tone}>${status}<//>`}>
       <div class="log-tools">
@@ -188,7 +214,8 @@ export function Logs({ task, title, services, query: { grep = "", since = "", se
         </button>
       </div>
       ${[error, download.error].map((message) => message && html`<p class="note error">${renderMessage(toSentence(message))}</p>`)}
-      ${isFiltered && lines.length >= TAIL_LINES && html`<${Note}>These are the newest matches. The download has all of them.<//>`}
+      ${isMerged && html`<${Note}>At most the last ${formatCount(tail, "line")} from each connected worker. Filter by worker, search or download to see more.<//>`}
+      ${!isMerged && isFiltered && lines.length >= TAIL_LINES && html`<${Note}>These are the newest matches. The download has all of them.<//>`}
       ${!lines.length ? !error && html`<${Note}>${emptyText}<//>` : html`<${Output} label="Task output">${lines}<//>`}
     <//>`;
 }

@@ -12,7 +12,7 @@ import { SelectorBox } from "../selector.js";
 import { Bar, State, isOffline, toneOf } from "../states.js";
 import { Containers, useContainers } from "./containers.js";
 import { describeBacklog } from "./delivery.js";
-import { Logs } from "./logs.js";
+import { TaskLogs } from "./logs.js";
 import { Usage } from "./usage.js";
 
 /** @import { Task, TaskChange } from "api" */
@@ -59,7 +59,7 @@ function ServicesAndLogs({ id, task, query }) {
   const services = [...new Set(containers.data?.map(({ name }) => name))];
   return html`
     ${task && services.length > 0 && html`<${Containers} task=${task} live=${containers} />`}
-    <${Logs} task=${id} title=${task ? describe(task) : id} services=${services} query=${query} />`;
+    <${TaskLogs} task=${id} title=${task ? describe(task) : id} services=${services} query=${query} />`;
 }
 
 /**
