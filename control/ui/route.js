@@ -30,5 +30,11 @@ export function withQuery(changes) {
   return link(section, name, { ...query, after: "", ...changes });
 }
 
+/**
+ * Returns the URL of the current view with this selection of tasks instead of the present one.
+ * @param {{state?: string, version?: number, task?: string}} selection
+ */
+export const withTasks = (selection) => withQuery({ state: "", version: "", task: "", ...selection });
+
 /** @param {Query} changes */
 export const setQuery = (changes) => location.assign(withQuery(changes));

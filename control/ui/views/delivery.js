@@ -3,7 +3,7 @@
 import { formatAgo, formatCount, formatDuration, formatSize, toSentence } from "../format.js";
 import { html } from "../html.js";
 import { Panel, definitionList, detail } from "../parts.js";
-import { withQuery } from "../route.js";
+import { withTasks } from "../route.js";
 import { State } from "../states.js";
 
 /** @import { InstanceDelivery, OutboxBacklog } from "api" */
@@ -33,7 +33,7 @@ export function Delivery({ delivery }) {
     <${Panel} title="Delivery" id="delivery">
       ${definitionList([
         ["Blocked", longest && html`
-          <${State} tone="bad"><a href=${withQuery({ state: "blocked", task: "" })}>${formatCount(blocked, "task")}</a><//>
+          <${State} tone="bad"><a href=${withTasks({ state: "blocked" })}>${formatCount(blocked, "task")}</a><//>
           ${detail(`On ${longest.node}, for ${formatDuration(Date.now() - longest.blocked.since)}: ${longest.blocked.cause}`)}`],
         ["What to do", longest && detail(toSentence(longest.blocked.advice))],
         ["Backlog", describeBacklog(delivery)],

@@ -6,7 +6,7 @@ import { formatCount, formatExactDuration, formatSource, humanize, toSentence } 
 import { html } from "../html.js";
 import { useLive } from "../live.js";
 import { Heading, Panel, definitionList, detail, relativeTime, renderLive, table } from "../parts.js";
-import { link, withQuery } from "../route.js";
+import { link, withTasks } from "../route.js";
 import { SelectorBox } from "../selector.js";
 import { Bar, Legend, State, tallyOf, total } from "../states.js";
 import { Delivery } from "./delivery.js";
@@ -25,14 +25,16 @@ const POLL_INTERVAL_MS = 1000;
 /**
  * @param {string} name
  * @param {string} [where]
- * @returns {Promise<{instance: Instance, versions: Summary}>}
+ * @returns {Promise<{instance: Instance, versions: Summary, canaryTask?: string}>}
  */
 async function loadInstance(name, where) {
   const [instance, versions] = await Promise.all([
     getInstance(name),
     get("summary/tasks", { instance: name, where, by: "version", states: true, problems: true }),
   ]);
-  return { instance, versions };
+  const hasCanary = currentRollouts(instance).some(({ canary, state }) => canary && state !== "complete");
+  const [canary] = hasCanary ? await get("tasks", { instance: name, where, canary: true, limit: 1 }) : [];
+  return { instance, versions, canaryTask: canary?.task };
 }
 
 /** @param {import("../app.js").ViewProps} props */
@@ -47,16 +49,16 @@ export function InstanceView({ name, query }) {
       <${SelectorBox} />
       ${instance && instance.wanted !== "stopped" && !isSiteLimited() && html`<${Actions} instance=${instance} app=${app.data} />`}
     <//>
-    ${renderLive(live, ({ instance, versions }) => html`
+    ${renderLive(live, ({ instance, versions, canaryTask }) => html`
       <div class="columns">
         <div>
           <${OwnProblems} where=${query.where} select=${(/** @type {Status} */ status) => problemsOfInstance(status, name)} />
           <${UnplacedTasks} instance=${instance} />
-          ${currentRollouts(instance).map((rollout) => html`<${RolloutProgress} name=${name} rollout=${rollout} />`)}
+          ${currentRollouts(instance).map((rollout) => html`<${RolloutProgress} name=${name} rollout=${rollout} canaryTask=${canaryTask} />`)}
           ${instance.wanted !== "stopped" && html`<${FailedChanges} instance=${instance} /><${OutdatedSecrets} secrets=${instance.outdated_secrets} />`}
           ${instance.delivery && html`<${Delivery} delivery=${instance.delivery} />`}
           ${instance.wanted === "stopped" && !versions.total ? html`<${StoppedInstanceLogs} instance=${instance} query=${query} />`
-          : html`<${TasksAndLogs} instance=${name} query=${query} defaultTask=${failedTask(instance)} />`}
+          : html`<${TasksAndLogs} instance=${name} query=${query} defaultTask=${failedTask(instance) ?? canaryTask} />`}
         </div>
         <div>
           <${Panel} title="Versions" id="versions">${versionTable(instance, versions, app.data)}<//>
@@ -85,7 +87,7 @@ function versionTable(instance, tasks, app) {
     ["Deployed", (version) => relativeTime(deployed.get(version)?.installed)],
     ["Tasks", (version) => {
       const tally = tallyOf(tasks, version);
-      const href = (/** @type {string} */ state) => withQuery({ state, task: "" });
+      const href = (/** @type {string} */ state) => withTasks({ state, version });
       return total(tally.counts) ? html`<${Bar} ...${tally} /><${Legend} ...${tally} href=${href} />` : html`<span class="muted">none</span>`;
     }, "counts"],
   ]);

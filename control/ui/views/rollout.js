@@ -4,7 +4,7 @@ import { isSiteLimited } from "../api.js";
 import { formatCount, formatDateTime, formatNumber, humanize, toSentence } from "../format.js";
 import { html } from "../html.js";
 import { Note, Panel, detail, renderMessage } from "../parts.js";
-import { withQuery } from "../route.js";
+import { withQuery, withTasks } from "../route.js";
 import { Bar, State } from "../states.js";
 import { Promote, Retry, SwitchNow } from "./plans.js";
 
@@ -68,8 +68,8 @@ function rolloutCounts({ state, wave, tasks, ready, away, failures, staged = 0, 
     <${Bar} counts=${{ updated: ready + down, remaining: remaining + away, failed: failures }} tones=${PROGRESS_TONES} />`;
 }
 
-/** @param {{name: string, rollout: Rollout}} props */
-export function RolloutProgress({ name, rollout }) {
+/** @param {{name: string, rollout: Rollout, canaryTask?: string}} props */
+export function RolloutProgress({ name, rollout, canaryTask }) {
   const { state, reason, waits, undoes, canary, window_opens: opens, failed_task: failedTask } = rollout;
   const awaitsPromotion = state === "held";
   const waitsForWindow = !awaitsPromotion && state !== "failed" && !canary && Boolean(rollout.waiting_for_window || opens);
@@ -86,6 +86,7 @@ export function RolloutProgress({ name, rollout }) {
         ${rollout.secret_operation === "revoke" && html`<p>The earlier values are revoked.</p>`}
         ${[reason, !awaitsPromotion && !waitsForWindow && waits].map((text) => text && html`<p>${renderMessage(toSentence(text))}</p>`)}
         ${waitsForWindow && html`<p>Prepared tasks switch in the maintenance window${opens && `, which next opens at ${formatDateTime(opens)}`}.</p>`}
+        ${canary && canaryTask && html`<p><a href=${withTasks({ state: "canary", task: canaryTask })}>Canaries and their logs</a></p>`}
         ${failedTask && html`<p><a href=${withQuery({ task: failedTask })}>Logs of the failed task</a></p>`}
       </div>
     <//>`;
@@ -106,7 +107,7 @@ export function FailedChanges({ instance }) {
             <a href=${withQuery({ task: failure.task })}><${State} tone="bad">${describeFailedChange(failure)}<//>${detail(failure.reason)}</a>
           </li>`)}
       </ul>
-      ${count > tasks.length && html`<${Note}>And ${formatNumber(count - tasks.length)} more; see <a href=${withQuery({ state: "needs_attention", task: "" })}>all tasks that need attention</a>.<//>`}
+      ${count > tasks.length && html`<${Note}>And ${formatNumber(count - tasks.length)} more; see <a href=${withTasks({ state: "needs_attention" })}>all tasks that need attention</a>.<//>`}
     <//>`;
 }
 
@@ -116,7 +117,7 @@ export const OutdatedSecrets = ({ secrets = [] }) => secrets.length > 0 && html`
     <ul class="problems">
       ${secrets.map((outdated) => html`
         <li key=${outdated.secret}>
-          <a href=${withQuery({ state: "outdated", task: "" })}>
+          <a href=${withTasks({ state: "outdated" })}>
             <${State} tone="warn">${describeOutdatedSecret(outdated)}<//>${detail(withdrawalAdvice(outdated))}
           </a>
         </li>`)}

@@ -19,9 +19,12 @@ import { Usage } from "./usage.js";
 /** @import { Route } from "../route.js" */
 /** @typedef {{instance?: string, node?: string, query: Route["query"]}} Scope */
 
-const STATES = ["running", "blocked", "unhealthy", "outdated", "needs_attention", "scheduled", "pending", "fetching", "starting", "paused", "stopping", "complete", "stopped", "failed", "unknown", "lost"];
+const STATES = ["running", "blocked", "unhealthy", "outdated", "needs_attention", "canary", "scheduled", "pending", "fetching", "starting", "paused", "stopping", "complete", "stopped", "failed", "unknown", "lost"];
 /** The entries of `STATES` that are separate filters in the API. */
-const FILTERS = new Map([["blocked", { blocked: true }], ["unhealthy", { health: "unhealthy" }], ["outdated", { outdated: true }], ["needs_attention", { unhealthy: true }]]);
+const FILTERS = new Map([
+  ["blocked", { blocked: true }], ["unhealthy", { health: "unhealthy" }], ["outdated", { outdated: true }],
+  ["needs_attention", { unhealthy: true }], ["canary", { canary: true }],
+]);
 /** Few enough that the logs below the list stay in view. */
 const PAGE_SIZE_WITH_LOGS = 10;
 
@@ -34,11 +37,12 @@ export function Tasks({ query }) {
     ${tasksPanel(live, { query })}`;
 }
 
-/** @param {Scope & {defaultTask?: string | null}} scope Unless the URL names a task, the logs are those of `defaultTask`, or of the first. */
+/** @param {Scope & {defaultTask?: string | null}} scope Unless the URL selects tasks, the logs are those of `defaultTask`, or of the first. */
 export function TasksAndLogs(scope) {
   const live = useTasks(scope, PAGE_SIZE_WITH_LOGS);
   const tasks = live.data?.items ?? [];
-  const id = scope.query.task ?? scope.defaultTask ?? tasks.at(0)?.task;
+  const { state, version } = scope.query;
+  const id = scope.query.task ?? (state || version ? null : scope.defaultTask) ?? tasks.at(0)?.task;
   const listed = tasks.find((candidate) => candidate.task === id);
   const unlistedId = live.data && !listed ? id : undefined;
   /** @type {import("../live.js").Live<Task | undefined>} */
@@ -47,6 +51,10 @@ export function TasksAndLogs(scope) {
   useEffect(() => {
     if (scope.query.task) document.getElementById("logs")?.scrollIntoView({ block: "center" });
   }, [scope.query.task]);
+  // On a phone, the links of the versions are far below the list.
+  useEffect(() => {
+    if (version) document.getElementById("tasks")?.scrollIntoView({ block: "nearest" });
+  }, [version]);
   return html`
     ${tasksPanel(live, scope, id)}
     ${id && html`<${ServicesAndLogs} key=${id} id=${id} task=${task} query=${scope.query} />`}
@@ -59,7 +67,7 @@ function ServicesAndLogs({ id, task, query }) {
   const services = [...new Set(containers.data?.map(({ name }) => name))];
   return html`
     ${task && services.length > 0 && html`<${Containers} task=${task} live=${containers} />`}
-    <${TaskLogs} task=${id} title=${task ? describe(task) : id} services=${services} query=${query} />`;
+    <${TaskLogs} task=${id} title=${task ? `${describe(task)}${task.canary ? " (canary)" : ""}` : id} services=${services} query=${query} />`;
 }
 
 /**
@@ -67,8 +75,8 @@ function ServicesAndLogs({ id, task, query }) {
  * @param {number} limit
  * @returns {import("../live.js").Live<import("../api.js").Page<Task>>}
  */
-function useTasks({ instance, node, query: { where, state, after } }, limit) {
-  const query = { instance, node, where, after, limit, problems: true, ...(FILTERS.get(state ?? "") ?? { state }) };
+function useTasks({ instance, node, query: { where, state, version, after } }, limit) {
+  const query = { instance, node, where, version, after, limit, problems: true, ...(FILTERS.get(state ?? "") ?? { state }) };
   return useLive(() => getPage("tasks", query), [query]);
 }
 
@@ -136,7 +144,8 @@ function statusCell(task) {
   const text = isUnhealthy || health === "healthy" ? `${state}, ${health}` : state;
   const cause = reason ?? (isUnhealthy ? healthReason : message);
   const details = [cause || humanize(task.problem?.kind ?? ""), backlog && `backlog ${backlog}`, note, schedule?.next_run ? `next run ${formatDateTime(schedule.next_run)}` : null];
-  return html`<${State} tone=${toneOf(task)}>${text}<//>${task.frozen && html` <span class="tag">frozen</span>`}${details.map(detail)}`;
+  const tags = [task.canary && "canary", task.frozen && "frozen"].map((tag) => tag && html` <span class="tag">${tag}</span>`);
+  return html`<${State} tone=${toneOf(task)}>${text}<//>${tags}${details.map(detail)}`;
 }
 
 /**
@@ -146,12 +155,15 @@ function statusCell(task) {
  */
 function tasksPanel(live, { instance, node, query }, selectedTask) {
   const options = [["", "any"], ...STATES.map((state) => [state, humanize(state)])];
-  const stateSelect = html`<${Select} label="State" value=${query.state ?? ""} options=${options} onChange=${(/** @type {string} */ state) => setQuery({ state, task: "" })} />`;
+  const filters = html`
+    ${query.version && html`
+      <${Select} label="Version" value=${query.version} options=${[["", "any"], [query.version, query.version]]} onChange=${() => setQuery({ version: "", task: "" })} />`}
+    <${Select} label="State" value=${query.state ?? ""} options=${options} onChange=${(/** @type {string} */ state) => setQuery({ state, task: "" })} />`;
   const logsLink = (/** @type {Task} */ task) =>
     instance || node ? withQuery({ task: task.task, service: "", after: query.after }) : link("nodes", task.node, { task: task.task });
-  const empty = query.state || query.where ? "No task matches." : "No tasks.";
+  const empty = query.state || query.version || query.where ? "No task matches." : "No tasks.";
   return html`
-    <${Panel} title=${instance || node ? "Tasks" : "By instance and worker"} id="tasks" tools=${stateSelect}>
+    <${Panel} title=${instance || node ? "Tasks" : "By instance and worker"} id="tasks" tools=${filters}>
       ${renderLive(live, ({ items, next }) => html`
         ${table(items, { key: (task) => task.task, empty }, [
           !instance && ["Instance", (task) => html`<a href=${link("instances", task.instance)}>${task.instance}</a>`],
