@@ -1,18 +1,16 @@
 // Topics, their partitions, and the lag of their consumer groups.
 
-import { get, getLines, getPage } from "../api.js";
-import { formatDateTime, formatNumber, formatSize } from "../format.js";
+import { get, getPage } from "../api.js";
+import { formatNumber, formatSize } from "../format.js";
 import { html } from "../html.js";
 import { useLive } from "../live.js";
 import { Heading, PAGE_SIZE, Pager, Panel, definitionList, detail, renderLive, table } from "../parts.js";
 import { link, withQuery } from "../route.js";
 import { Meter, State } from "../states.js";
+import { Records } from "./records.js";
 
-/** @import { Record as TopicRecord, Topic, TopicSummary, TopicUsage } from "api" */
+/** @import { Topic, TopicSummary, TopicUsage } from "api" */
 /** @import { Live } from "../live.js" */
-
-const MAX_RECORDS = 10;
-const MAX_PREVIEW_CHARS = 300;
 
 /** @param {number | null | undefined} records */
 const lag = (records) => typeof records !== "number" ? html`<span class="muted">no groups</span>`
@@ -48,7 +46,7 @@ export function TopicView({ name, query }) {
     <${Heading} title=${name} parent=${["Topics", link("topics")]} />
     ${renderLive(live, (topic) => {
       const first = Number(query.after) || 0;
-      const selected = topic.offsets[Number(query.partition)] ?? topic.offsets.find((entry) => entry.records) ?? topic.offsets[0];
+      const selected = topic.offsets[Number(query.partition)];
       const lags = (/** @type {number} */ partition) => topic.groups.map((group) => group.offsets[partition]?.lag ?? 0);
       return html`
         <div class="columns">
@@ -60,7 +58,7 @@ export function TopicView({ name, query }) {
                 ["Partitions behind", (group) => group.offsets.filter((entry) => entry.lag).length, "number"],
               ])}
             <//>
-            <${Records} topic=${name} partition=${selected.partition} />
+            <${Records} topic=${name} partition=${selected?.partition} />
           </div>
           <div>
             <${Panel} title="Details">
@@ -78,26 +76,4 @@ export function TopicView({ name, query }) {
           </div>
         </div>`;
     })}`;
-}
-
-/** @param {{topic: string, partition: number}} props */
-function Records({ topic, partition }) {
-  const path = `topics/${encodeURIComponent(topic)}`;
-  /** @type {Live<TopicRecord[]>} */
-  const live = useLive(async () => {
-    const { start, end } = (await get(path)).offsets[partition];
-    const lines = await getLines(`${path}/records`, { partition, from: Math.max(start, end - MAX_RECORDS), limit: MAX_RECORDS });
-    return lines.filter((line) => "value" in line).reverse();
-  }, [topic, partition]);
-  const preview = (/** @type {TopicRecord} */ { value, encoding }) => encoding === "base64" ? html`<span class="muted">binary</span>`
-    : html`<code class="value">${value.length > MAX_PREVIEW_CHARS ? `${value.slice(0, MAX_PREVIEW_CHARS)}…` : value}</code>`;
-  return html`
-    <${Panel} title="Newest records of partition ${partition}" id="records">
-      ${renderLive(live, (records) => table(records, { key: (record) => record.offset, empty: "No records." }, [
-        ["Offset", (record) => formatNumber(record.offset), "offset"],
-        ["Time", (record) => formatDateTime(record.time), "time wide"],
-        ["Key", (record) => record.key],
-        ["Value", preview],
-      ]))}
-    <//>`;
 }
