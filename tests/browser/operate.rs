@@ -2,10 +2,7 @@
 
 use crate::harness::browser::{Browser, Page};
 use crate::harness::cluster::Cluster;
-use crate::harness::dashboard::{OFFLINE_WORKERS, PROBLEMS, deploy, link, start_cluster};
-use crate::harness::process::{BINARY, TaskReaper, wait_for};
-use std::fs::{self, File};
-use std::process::{Command, Stdio};
+use crate::harness::dashboard::{Dev, OFFLINE_WORKERS, PROBLEMS, deploy, link, start_cluster};
 
 /// Clicks an action button, and then confirms the action in its dialog.
 fn click_and_confirm(page: &Page<'_>, label: &str) {
@@ -109,30 +106,11 @@ fn check_control_node_failures(page: &Page<'_>, cluster: &mut Cluster) {
 #[test]
 fn dev_prints_a_single_use_link_as_its_first_line() {
     let Some(browser) = Browser::start() else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let log = dir.path().join("log");
-    let _tasks = TaskReaper(dir.path().into());
-    let mut command = Command::new(BINARY);
-    let output = File::create(&log).unwrap();
-    command.args(["dev", "--data"]).arg(dir.path().join("data")).stdin(Stdio::null());
-    let _dev = DevProcess(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
-    let first =
-        wait_for("the first line", || Ok(fs::read_to_string(&log).unwrap().split_once('\n').ok_or("")?.0.to_owned()));
-    let link = first.strip_prefix("Dashboard: ").expect(&first);
-    let page = browser.open(link);
+    let dev = Dev::start(&[]);
+    let page = browser.open(&dev.link());
     page.wait_texts("#fleet .legend", &["2 ready"]);
     page.click("button", "Sign out");
     browser
-        .open(link)
+        .open(&dev.link())
         .wait_texts("h1, [role=alert]", &["Sign in", "This sign-in link was already used, or has expired."]);
-}
-
-/// A `longshore dev` process that is killed when dropped.
-struct DevProcess(std::process::Child);
-
-impl Drop for DevProcess {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
 }

@@ -67,7 +67,8 @@ impl Browser {
         if geteuid().is_root() {
             args.push("--no-sandbox");
         }
-        let options = json!({"goog:chromeOptions": {"binary": chromium, "args": args}});
+        // The certificates of the tests' proxies come from throwaway authorities.
+        let options = json!({"acceptInsecureCerts": true, "goog:chromeOptions": {"binary": chromium, "args": args}});
         let session = browser.post("session", &json!({"capabilities": {"alwaysMatch": options}}));
         browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
         Some(browser)

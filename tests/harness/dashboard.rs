@@ -1,13 +1,15 @@
 //! A cluster with an app, links to its dashboard, and the audit of a page's accessibility.
 
 use crate::harness::apps;
-use crate::harness::browser::Page;
+use crate::harness::browser::{Browser, Page};
 use crate::harness::cluster::{Cluster, Reachability};
-use crate::harness::process::Cli;
+use crate::harness::process::{BINARY, Cli, TaskReaper, wait_for};
 use longshore_testkit::or_skip;
 use serde_json::json;
-use std::fs;
+use std::fs::{self, File};
 use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use tempfile::TempDir;
 
 /// Text that looks like HTML, which the dashboard must display literally.
 pub(crate) const MARKUP: &str = "<b>grüß</b><script>alert(1)</script>&lt";
@@ -15,6 +17,40 @@ pub(crate) const MARKUP: &str = "<b>grüß</b><script>alert(1)</script>&lt";
 pub(crate) const PROBLEMS: &str = "#problems li:not([data-kind^=disk_]) .state";
 /// Selects the headlines of the overview's problems that are about offline workers.
 pub(crate) const OFFLINE_WORKERS: &str = "#problems [data-kind=worker_offline] .state";
+
+/// A `longshore dev` process that is killed when dropped.
+pub(crate) struct Dev {
+    process: Child,
+    _task_reaper: TaskReaper,
+    dir: TempDir,
+}
+
+impl Dev {
+    pub(crate) fn start(options: &[&str]) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let log = File::create(dir.path().join("log")).unwrap();
+        let mut command = Command::new(BINARY);
+        command.args(["dev", "--data"]).arg(dir.path().join("data")).args(options).stdin(Stdio::null());
+        let process = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+        Self { process, _task_reaper: TaskReaper(dir.path().to_owned()), dir }
+    }
+
+    /// Returns the sign-in link, which must be the first line of the output.
+    pub(crate) fn link(&self) -> String {
+        let first = wait_for("the first line", || {
+            let log = fs::read_to_string(self.dir.path().join("log")).unwrap();
+            Ok(log.split_once('\n').ok_or("")?.0.to_owned())
+        });
+        first.strip_prefix("Dashboard: ").expect(&first).to_owned()
+    }
+}
+
+impl Drop for Dev {
+    fn drop(&mut self) {
+        drop(self.process.kill());
+        drop(self.process.wait());
+    }
+}
 
 /// Starts three control nodes, and runs the app `shop` as [`start_shop`] does.
 pub(crate) fn start_cluster(greeting: &str) -> Cluster {
@@ -42,6 +78,30 @@ pub(crate) fn deploy(cluster: &Cluster, dir_name: &str, greeting: &str) {
     let app_dir = cluster.dir.path().join(dir_name);
     apps::write(&app_dir, "shop", &format!("#!/bin/sh\necho '{greeting}'\nexec sleep 600\n"));
     cluster.cli(0).text(&["app", "deploy", app_dir.to_str().unwrap()]);
+}
+
+/// Deploys an app that runs `script` before it sleeps. `settings` are added to its flow.
+pub(crate) fn deploy_script(cluster: &Cluster, app: &str, script: &str, settings: &str) {
+    let parent = tempfile::tempdir_in(cluster.dir.path()).unwrap();
+    let dir = parent.path().join(app);
+    apps::write(&dir, app, &format!("#!/bin/sh\n{script}\nexec sleep 600\n"));
+    let manifest = fs::read_to_string(dir.join("app.toml")).unwrap();
+    fs::write(dir.join("app.toml"), format!("{manifest}{settings}\n")).unwrap();
+    cluster.cli(0).text(&["app", "deploy", dir.to_str().unwrap()]);
+}
+
+/// Opens a sign-in link in a new window, and waits until the page is live.
+pub(crate) fn open_live<'a>(browser: &'a Browser, link: &str) -> Page<'a> {
+    let page = browser.open(link);
+    page.wait_texts("#contact", &["Live"]);
+    page
+}
+
+/// Signs a page in with a new token, which has the given name and further arguments of `token create`.
+pub(crate) fn sign_in_as(page: &Page<'_>, cluster: &Cluster, name: &str, arguments: &[&str]) {
+    let link = link_with_token(cluster, &[&[name], arguments].concat());
+    page.navigate(&link[link.find('#').unwrap()..]);
+    page.wait_script(&format!("return document.querySelector('#who')?.textContent.startsWith('{name} ')"));
 }
 
 /// Creates a dashboard sign-in link over the control node's Unix socket, and returns its URL.
