@@ -206,6 +206,8 @@ fn crashing_service_makes_its_task_unhealthy_and_is_named_in_the_events() {
         page.navigate("#/nodes/worker-1?service=db");
         page.wait_texts("#problems .state", &["stack: 1 task crashing"]);
         page.wait_texts("#logs .line:not(.event) span", &["db | db is up"]);
+        page.navigate("#/");
+        page.wait_texts(".tile.bad .tile-service", &["stack/web"]);
     }
 
     // A change of another service does not count the crashes against itself, and does not hide them either.
