@@ -5,12 +5,18 @@
 mod admission;
 mod changes;
 mod chat_page;
+mod controls;
 mod delivery;
 #[path = "../harness/lib.rs"]
 mod harness;
 mod login;
+mod logs;
 mod operate;
+mod proxy;
 mod queries;
+mod quorum;
 mod refusals;
 mod sessions;
+mod sites;
+mod stores;
 mod views;

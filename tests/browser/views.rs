@@ -103,20 +103,21 @@ fn edit_a_key<'a>(browser: &'a Browser, cluster: &Cluster) -> Page<'a> {
     page.wait_texts("#who", &["operate · operate"]);
     page.navigate("#/keys?key=plain");
     page.click(".heading button", "Edit");
+    page.wait_texts("dialog button:enabled", &["Cancel", "Save"]);
     cluster.cli(0).text(&["kv", "put", "plain", "newer"]);
     page.click("dialog[open] button", "Save");
     page.wait_texts("dialog .error, #value pre", &["newer", "Not done. The key has changed since it was loaded."]);
     page.click("dialog[open] button", "Cancel");
     page.click(".heading button", "Edit");
     page.type_into("dialog textarea", "\u{e010} still");
-    page.click("dialog[open] button", "Save");
+    page.click("dialog[open] button:enabled", "Save");
     page.wait_texts("#value pre", &["newer still"]);
 
     cluster.cli(0).text(&["kv", "put", "dos", "a\r\nb"]);
     page.navigate("#/keys?key=dos");
     page.wait_texts(".heading button, #value .note code", &["Delete", "longshore kv put"]);
     page.click(".heading button", "Delete");
-    page.click("dialog[open] button", "Delete");
+    page.click("dialog[open] button:enabled", "Delete");
     page.wait_texts("h1, #keys a", &["Keys", MARKUP, "plain"]);
     page
 }
