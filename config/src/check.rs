@@ -27,6 +27,18 @@ pub(crate) fn validate(path: &Path, config: &Config) -> Result<(), ConfigError> 
     validator.check_constraints(config)
 }
 
+/// Checks the name of a node, cluster, credential, runtime or login.
+///
+/// # Errors
+/// A message that quotes the name and states the rule.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if (1..=64).contains(&name.len()) && name.bytes().all(is_allowed) && !name.starts_with('-') {
+        return Ok(());
+    }
+    Err(format!("'{name}' must be 1 to 64 letters, digits, '-', '_' or '.', and must not start with '-'"))
+}
+
 /// Fills in the defaults that depend on other keys, and resolves relative paths against `dir`.
 fn fill_defaults(config: &mut Config, dir: &Path) {
     let Config { node, auth, api, tls, snapshots, listen, login, .. } = config;
@@ -139,14 +151,9 @@ impl Validator<'_> {
             ("auth.worker_credential", &config.auth.worker_credential),
         ];
         let runtimes = config.worker.runtimes.iter().map(|runtime| ("worker.runtimes", runtime.name()));
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         let logins = config.login.iter().map(|login| ("login.name", login.name.as_str()));
         for (key, name) in names.into_iter().map(|(key, name)| (key, name.as_str())).chain(runtimes).chain(logins) {
-            if !(1..=64).contains(&name.len()) || !name.bytes().all(is_allowed) || name.starts_with('-') {
-                let message =
-                    format!("'{name}' must be 1 to 64 letters, digits, '-', '_' or '.', and must not start with '-'");
-                return Err(self.conflict_error(key, message));
-            }
+            check_name(name).map_err(|message| self.conflict_error(key, message))?;
         }
         Ok(())
     }

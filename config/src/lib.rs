@@ -21,6 +21,7 @@ mod overlay;
 mod proxy;
 mod values;
 
+pub use check::check_name;
 pub use config::{
     Api, ApiTls, Auth, Cluster, Config, Control, ControlOnStop, Dns, Limits, Node, Snapshots, Timers, Tls, Worker,
     WorkerOnStop,

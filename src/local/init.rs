@@ -1,4 +1,7 @@
-//! `longshore init`: generates the configuration and secrets of a new cluster, ready to run on a single machine.
+//! `longshore init`: generates the configuration and secrets of a new cluster, for a single machine or for the control
+//! nodes that `--control` names. It never overwrites a file.
+
+mod control_nodes;
 
 use anyhow::Context as _;
 use longshore_cli::args::local::Init;
@@ -6,77 +9,100 @@ use longshore_cli::args::token::SYSTEM_CONFIG_DIR;
 use longshore_cli::error::{CliError, Exit};
 use longshore_cli::output;
 use longshore_transport::{Secret, make_verifier};
+use longshore_util::atomic_file::{self, PRIVATE_MODE};
 use longshore_wire::Role;
 use longshore_wire::credential::Verifier;
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs::{DirBuilder, OpenOptions};
-use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+/// The only directory to which the control node's systemd service may write.
+const SYSTEM_DATA_DIR: &str = "/var/lib/longshore";
 
 /// A generated file that has not been written yet.
+#[derive(Clone)]
 struct NewFile {
-    name: &'static str,
+    /// Relative to the output directory.
+    path: PathBuf,
     content: String,
+}
+
+impl NewFile {
+    fn new(name: &str, content: String) -> Self {
+        Self { path: name.into(), content }
+    }
+}
+
+/// The files of a new cluster's first credentials.
+struct Credentials {
+    secrets: Vec<NewFile>,
+    verifiers: NewFile,
 }
 
 /// Runs `longshore init`: writes the files of a new cluster, and prints the next steps.
 pub(crate) fn init(args: &Init) -> anyhow::Result<()> {
-    validate_cluster_name(&args.cluster)?;
     write_all(args)?;
-    output::line(&next_steps(&args.dir))
+    let steps = if args.control.is_empty() { next_steps(&args.dir) } else { control_nodes::next_steps(args) };
+    output::line(&steps)
 }
 
-/// Writes all files, or none if any of them already exists.
+/// Writes all files, or none if the arguments are invalid or any of the files already exists.
 fn write_all(args: &Init) -> anyhow::Result<()> {
-    let dir = &args.dir;
-    let files = generate_files(args)?;
-    let present: Vec<&str> = files.iter().map(|file| file.name).filter(|name| dir.join(name).exists()).collect();
-    if !present.is_empty() {
-        let (dir, present) = (dir.display(), present.join(", "));
-        let message = format!("{dir} already contains {present}; nothing was changed. Choose another directory");
-        return Err(CliError::new(Exit::Conflict, message).into());
-    }
-    // Other users cannot list the directory, but apps must be able to traverse it to the worker's data directory.
-    let result = DirBuilder::new().recursive(true).mode(0o711).create(dir);
-    result.with_context(|| format!("cannot create the directory {}", dir.display()))?;
-    files.iter().try_for_each(|file| write_new_file(dir, file))
+    longshore_config::check_name(&args.cluster).map_err(|message| CliError::usage(format!("--cluster {message}")))?;
+    let files = if args.control.is_empty() { generate_files(args)? } else { control_nodes::generate_files(args)? };
+    check_absent(&args.dir, &files)?;
+    files.iter().try_for_each(|file| write_new_file(&args.dir, file))
 }
 
-/// Validates the cluster name by the same rule as the configuration file.
-fn validate_cluster_name(name: &str) -> anyhow::Result<()> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    if (1..=64).contains(&name.len()) && name.bytes().all(is_allowed) {
+/// Fails if `dir` has one of the files, or the subdirectory of one.
+fn check_absent(dir: &Path, files: &[NewFile]) -> Result<(), CliError> {
+    let entries: BTreeSet<&OsStr> = files.iter().filter_map(|file| file.path.iter().next()).collect();
+    let present = entries.into_iter().filter(|name| dir.join(name).symlink_metadata().is_ok());
+    let present: Vec<_> = present.map(OsStr::to_string_lossy).collect();
+    if present.is_empty() {
         return Ok(());
     }
-    Err(CliError::usage(format!("--cluster '{name}' must be 1 to 64 letters, digits, - _ or .")).into())
+    let (dir, present) = (dir.display(), present.join(", "));
+    let message = format!("{dir} already contains {present}; nothing was changed. Choose another directory");
+    Err(CliError::new(Exit::Conflict, message))
 }
 
-fn generate_files(args: &Init) -> anyhow::Result<Vec<NewFile>> {
+/// Generates a credential for each role, with the role's name.
+fn generate_credentials(roles: &[Role], iterations: u32) -> anyhow::Result<Credentials> {
     let mut verifiers: Vec<Verifier> = Vec::new();
-    let mut files = Vec::new();
-    for (role, name) in
-        [(Role::Control, "control.secret"), (Role::Worker, "worker.secret"), (Role::Client, "client.secret")]
-    {
+    let mut secrets = Vec::new();
+    for &role in roles {
         let secret = Secret::generate();
-        verifiers.push(make_verifier(&secret, role.name(), role, args.iterations));
-        files.push(NewFile { name, content: format!("{}\n", secret.text()) });
+        verifiers.push(make_verifier(&secret, role.name(), role, iterations));
+        secrets.push(NewFile::new(&format!("{}.secret", role.name()), format!("{}\n", secret.text())));
     }
-    let verifiers = serde_json::to_string_pretty(&verifiers)? + "\n";
-    files.push(NewFile { name: "verifiers.json", content: verifiers });
-    // The systemd services read their configuration from that directory, and may write only to /var/lib/longshore.
-    let data = if args.dir == Path::new(SYSTEM_CONFIG_DIR) { "/var/lib/longshore" } else { "data" };
-    files.push(NewFile { name: "control.toml", content: control_toml(&args.cluster, data) });
-    files.push(NewFile { name: "worker.toml", content: worker_toml(&args.cluster, data) });
+    let verifiers = NewFile::new("verifiers.json", serde_json::to_string_pretty(&verifiers)? + "\n");
+    Ok(Credentials { secrets, verifiers })
+}
+
+/// Generates the files of a cluster on a single machine.
+fn generate_files(args: &Init) -> anyhow::Result<Vec<NewFile>> {
+    let credentials = generate_credentials(&[Role::Control, Role::Worker, Role::Client], args.iterations)?;
+    let mut files = credentials.secrets;
+    files.push(credentials.verifiers);
+    // The systemd services read their configuration from that directory.
+    let data = if args.dir == Path::new(SYSTEM_CONFIG_DIR) { SYSTEM_DATA_DIR } else { "data" };
+    files.push(NewFile::new("control.toml", control_toml(&args.cluster, data)));
+    files.push(NewFile::new("worker.toml", worker_toml(&args.cluster, data)));
     Ok(files)
 }
 
-/// Writes a new file. Never overwrites one, even if it was created after the check in `write_all`.
+/// Writes a new file and creates its directory. Never overwrites a file, even if it was created after `check_absent`.
 fn write_new_file(dir: &Path, file: &NewFile) -> anyhow::Result<()> {
-    let path = dir.join(file.name);
-    let result = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).and_then(|mut out| {
-        out.write_all(file.content.as_bytes())?;
-        out.sync_all()
-    });
+    let path = dir.join(&file.path);
+    let parent = atomic_file::parent_dir(&path);
+    // Other users cannot list the directory, but apps must be able to traverse it to the worker's data directory.
+    let result = DirBuilder::new().recursive(true).mode(0o711).create(parent);
+    result.with_context(|| format!("cannot create the directory {}", parent.display()))?;
+    let created = OpenOptions::new().write(true).create_new(true).mode(PRIVATE_MODE).open(&path);
+    let result = created.and_then(|out| atomic_file::write_to(out, file.content.as_bytes()));
     result.with_context(|| format!("cannot write {}", path.display()))
 }
 
@@ -156,37 +182,11 @@ Try it on this machine, each command in its own terminal, as the same user:
   {binary} node list
 
 For several machines:
-  1. In control.toml and worker.toml, set cluster.discovery to a DNS name or the addresses of your control nodes.
-  2. Control nodes: copy control.toml and control.secret. On each one, set node.name, listen on 0.0.0.0 (listen.uri), and
-     set listen.advertise to an address that all others can reach. Only the first one needs verifiers.json and --bootstrap.
-  3. Workers: `{binary} token create site --scope join --uses 40` prints the command that joins a new machine as a worker.
-  4. If a machine cannot join, run `{binary} doctor -c FILE` to find out why."
+  1. Control nodes: `{binary} init DIR --control HOST1,HOST2,HOST3` writes the files of a new cluster for those machines.
+  2. Workers: `{binary} token create site --scope join --uses 40` prints the command that joins a new machine as a worker.
+  3. If a machine cannot join, run `{binary} doctor -c FILE` to find out why."
     )
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use std::os::unix::fs::PermissionsExt as _;
-
-    #[test]
-    fn generated_files_are_valid_and_never_overwritten() {
-        let dir = tempfile::tempdir().unwrap();
-        let args = Init { dir: dir.path().join("a/b"), cluster: "prod".to_owned(), iterations: 4096 };
-        write_all(&args).unwrap();
-        for name in ["control.toml", "worker.toml"] {
-            let config = longshore_config::load(&args.dir.join(name), std::iter::empty()).unwrap();
-            assert_eq!(config.cluster.name, "prod");
-            Secret::from_file(&config.auth.secret_file).unwrap();
-            assert_eq!(config.snapshots.dir, (name == "control.toml").then(|| args.dir.join("data/snapshots")));
-        }
-        let mode = std::fs::metadata(args.dir.join("worker.secret")).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o600);
-        let verifiers = std::fs::read(args.dir.join("verifiers.json")).unwrap();
-        assert_eq!(serde_json::from_slice::<Vec<Verifier>>(&verifiers).unwrap().len(), 3);
-        let before = std::fs::read(args.dir.join("worker.secret")).unwrap();
-        std::fs::remove_file(args.dir.join("control.toml")).unwrap();
-        assert!(write_all(&args).unwrap_err().to_string().contains("worker.secret"));
-        assert_eq!(std::fs::read(args.dir.join("worker.secret")).unwrap(), before);
-    }
-}
+mod tests;

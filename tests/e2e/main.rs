@@ -22,6 +22,7 @@ mod exec;
 mod first_steps;
 #[path = "../harness/lib.rs"]
 mod harness;
+mod init;
 mod join_tokens;
 mod last_release;
 mod leader_pause;

@@ -79,8 +79,8 @@ fn the_guide_to_changing_a_fleet_works_as_written() {
     assert_eq!(tasks.as_array().unwrap().iter().filter(is_current).count(), 3, "{tasks:#}");
 }
 
-/// Runs on one machine, without systemd or DNS records. The control node's machine also joins as a worker, in the
-/// directory that `init` wrote to. The recovery page is then applied to that cluster.
+/// Runs the first control node, without systemd or DNS records. Its machine also joins as a worker. The recovery page
+/// is then applied to that cluster.
 #[test]
 fn the_production_guide_produces_a_cluster_that_the_recovery_page_restores() {
     if !has_executables(&["openssl", "restic"]) {
@@ -90,34 +90,29 @@ fn the_production_guide_produces_a_cluster_that_the_recovery_page_restores() {
     std::fs::write(machine.dir.path().join("hosts"), "127.0.0.1 localhost control-1.example.com\n").unwrap();
     machine.retry("mount --bind hosts /etc/hosts");
     machine.retry("mount -t tmpfs tmpfs /var/lib");
-    machine.retry("longshore init etc/longshore --cluster prod");
     machine.follow_guide("guides/production.md#setting-up-the-cluster");
+    machine.retry(&find_command("guides/production.md", "longshore init"));
+    machine.retry("sh -c 'mkdir -p etc && cp -a prod/control-1 etc/longshore'");
     machine.retry("longshore config show -c etc/longshore/control.toml | grep control-1.example.com:443");
 
-    let with_certificate = |name: &str, command: &str| {
+    let with_env = |variables: &str, command: &str| {
         let discovery = "LONGSHORE_CLUSTER__DISCOVERY='longshore://127.0.0.1:443;transport=wss'";
-        let tls = format!("LONGSHORE_TLS__CERT_FILE=$PWD/{name}.crt LONGSHORE_TLS__KEY_FILE=$PWD/{name}.key");
-        format!(
-            "env {discovery} {tls} LONGSHORE_SNAPSHOTS__EVERY=1s LONGSHORE_SNAPSHOTS__KEEP=1000 longshore {command} -c etc/longshore/control.toml"
-        )
+        format!("env {discovery} {variables} longshore {command} -c etc/longshore/control.toml")
     };
-    machine.retry("cp ca.pem ca.crt");
-    for (name, command, is_ca) in [("api", "config check", false), ("ca", "config check", true), ("ca", "doctor", true)]
-    {
-        let message = stderr(&machine.run(&with_certificate(name, command)));
-        assert_eq!(message.contains("CA:FALSE"), is_ca, "{name}, {command}: {message}");
+    let serve_ca = "LONGSHORE_TLS__CERT_FILE=$PWD/prod/ca.pem LONGSHORE_TLS__KEY_FILE=$PWD/prod/ca.key";
+    for (variables, command) in [("", "config check"), (serve_ca, "config check"), (serve_ca, "doctor")] {
+        let message = stderr(&machine.run(&with_env(variables, command)));
+        assert_eq!(message.contains("CA:FALSE"), variables == serve_ca, "{variables} {command}: {message}");
     }
     // The guide leaves `--bootstrap` in the service's options.
-    let control_service = format!("{} --bootstrap", with_certificate("api", "run"));
+    let control_service = with_env("LONGSHORE_SNAPSHOTS__EVERY=1s LONGSHORE_SNAPSHOTS__KEEP=1000", "run --bootstrap");
     machine.start(&control_service);
 
-    let shared_secret = machine.retry("cat etc/longshore/worker.secret");
     let join = machine.retry(&find_command("guides/production.md", "longshore token create berlin"));
     recovery::start_till_and_save_snapshot(&machine);
-    let join = format!("{join} --dir etc/longshore --set timers.reconnect_max=500ms");
+    let join = format!("{join} --dir etc/longshore --name worker-1 --set timers.reconnect_max=500ms");
     let run = machine.retry(&join);
     assert!(stderr(&machine.run(&join)).contains("has already joined"));
-    assert_eq!(machine.retry("cat etc/longshore/worker.secret"), shared_secret);
     machine.start(&run);
 
     machine.retry(&find_command("guides/production.md", "longshore token create ada"));
@@ -130,9 +125,24 @@ fn the_production_guide_produces_a_cluster_that_the_recovery_page_restores() {
     let serial = "sh -c 'openssl s_client -connect 127.0.0.1:8138 2>/dev/null | openssl x509 -noout -serial'";
     let old_serial = machine.retry(serial);
     machine.retry(&find_command("guides/production.md", "openssl req -x509 -CA"));
+    machine.retry("cp prod/control-1/api.crt etc/longshore");
     machine.retry(&format!("{serial} | grep -v {old_serial}"));
     machine.retry("longshore --context prod node list");
     recovery::follow_recovery_page(&mut machine, &control_service);
+}
+
+#[test]
+fn joining_in_the_directory_of_init_keeps_the_shared_secret() {
+    let Some(mut machine) = Machine::new() else { return };
+    machine.retry("longshore init prod --iterations 4096");
+    machine.start("longshore run -c prod/control.toml --bootstrap");
+    let shared_secret = machine.retry("cat prod/worker.secret");
+    let join = machine.retry("longshore token create berlin --scope join --label site=berlin") + " --dir prod";
+    let run = machine.retry(&join);
+    assert!(stderr(&machine.run(&join)).contains("has already joined"));
+    assert_eq!(machine.retry("cat prod/worker.secret"), shared_secret);
+    machine.start(&run);
+    machine.retry("longshore node list --where 'site=berlin && state=ready' | grep worker-1");
 }
 
 #[test]

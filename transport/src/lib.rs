@@ -68,5 +68,5 @@ pub use session::{
     splice_local, stream_failure,
 };
 pub use tcp::set_options as set_tcp_options;
-pub use tls::{ClientTls, ClientTlsOptions, ServerTls, TlsError};
+pub use tls::{CertificateAuthority, ClientTls, ClientTlsOptions, PemIdentity, ServerTls, TlsError};
 pub use trace::Stage;

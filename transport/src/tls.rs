@@ -3,6 +3,7 @@
 //! No other crate in the workspace uses rustls. Every server must prove that it has the private key of its certificate,
 //! even in the mode that accepts any certificate.
 
+mod authority;
 mod certificate;
 mod client;
 mod describe;
@@ -12,6 +13,7 @@ mod read_ahead;
 mod server;
 mod trust;
 
+pub use authority::{CertificateAuthority, PemIdentity};
 pub(crate) use client::Connector;
 pub use client::{ClientTls, ClientTlsOptions};
 pub(crate) use describe::describe;
@@ -19,6 +21,7 @@ pub(crate) use explain::TlsHandshakeError;
 pub(crate) use read_ahead::ReadAhead;
 pub use server::ServerTls;
 
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -45,7 +48,7 @@ pub enum TlsError {
     /// rustls rejected the settings.
     #[error("invalid TLS settings: {0}")]
     Settings(#[from] rustls::Error),
-    #[error("cannot generate a certificate for this node: {0}")]
+    #[error("cannot generate a certificate: {0}")]
     Generate(#[from] rcgen::Error),
 }
 
@@ -68,6 +71,11 @@ fn provider() -> Arc<CryptoProvider> {
         Arc::new(provider)
     });
     Arc::clone(&PROVIDER)
+}
+
+/// Generates the key of a certificate. The library's default, P-384, signs many times more slowly.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
 /// Reads all certificates from a PEM file. Fails if there are none.

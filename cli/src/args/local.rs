@@ -49,10 +49,26 @@ pub struct Init {
     /// Name of the cluster
     #[arg(long, default_value = "longshore")]
     pub cluster: String,
+    /// DNS name or IP address of a control node, and its port for workers if that is not 443; can be repeated or
+    /// comma-separated. Writes a directory with a certificate for each node [default: a cluster on this machine]
+    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',', value_parser = parse_host_and_port)]
+    pub control: Vec<ClusterUri>,
+    /// URI by which nodes find the control nodes in DNS, so that you can replace them later [default: the addresses of
+    /// --control]
+    #[arg(long, value_name = "URI", requires = "control")]
+    pub discovery: Option<ClusterUri>,
     /// PBKDF2 iteration count for the secrets
     #[arg(long, default_value_t = longshore_wire::credential::DEFAULT_ITERATIONS, hide = true)]
     #[arg(value_parser = clap::value_parser!(u32).range(ITERATIONS_RANGE))]
     pub iterations: u32,
+}
+
+/// Parses a host with an optional port into a URI without options.
+fn parse_host_and_port(text: &str) -> Result<ClusterUri, String> {
+    if text.contains(['/', ';']) {
+        return Err("expected HOST or HOST:PORT".to_owned());
+    }
+    format!("longshore://{text}").parse::<ClusterUri>().map_err(|error| error.to_string())
 }
 
 /// The PBKDF2 iteration counts that both sides of an authentication handshake accept.

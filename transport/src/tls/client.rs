@@ -160,7 +160,7 @@ impl ModeConfigs {
 }
 
 /// Returns the name for SNI and certificate verification. An IP address is verified but not sent as SNI (RFC 6066 §3).
-fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
+pub(super) fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
     ServerName::try_from(host.to_owned()).map_err(|_| TlsError::InvalidServerName(host.to_owned()))
 }
 

@@ -1,10 +1,10 @@
 //! TLS for incoming connections, including a node's self-signed certificate.
 
-use super::{ReadAhead, TlsError, certificate, explain, exporter, key, provider, read_certificates};
+use super::{ReadAhead, TlsError, certificate, explain, exporter, generate_key, key, provider, read_certificates};
 use crate::files::{FileWatcher, Reload};
 use crate::link::Io;
 use longshore_util::atomic_file;
-use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
+use rcgen::CertificateParams;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::Ticketer;
 use rustls::pki_types::PrivatePkcs8KeyDer;
@@ -105,8 +105,7 @@ impl ServerTls {
         {
             return Self::from_files(cert, key);
         }
-        // The library's default, P-384, signs many times more slowly.
-        let signing_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let signing_key = generate_key()?;
         let generated = CertificateParams::new(names)?.self_signed(&signing_key)?;
         if let Some((cert, key)) = &paths {
             // Write the key first, so that a crash never leaves a certificate without its key.
