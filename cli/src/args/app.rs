@@ -48,7 +48,7 @@ pub enum App {
     Remove {
         #[command(flatten)]
         app: AppName,
-        /// Delete the app's data immediately, even if the app was already removed
+        /// Delete the app's data and secrets immediately, even if the app was already removed
         #[arg(long)]
         purge: bool,
     },
