@@ -15,6 +15,8 @@ const MIN_ANCHOR_SPACING: u64 = 256;
 const MAX_ANCHORS: u64 = 1 << 20;
 /// Anchors are at least this far apart, so that repetitive data does not make every position one.
 const WINDOW_BYTES: usize = 32;
+/// What a target adds beyond this may be a changed copy of a shared part, so the whole base is searched for it.
+const MAX_GROWTH_BYTES: usize = 2 * PIECE_BYTES;
 /// The number of anchors by which two files are compared.
 const SKETCH_KEYS: usize = 256;
 
@@ -56,14 +58,19 @@ impl Index {
     /// # Errors
     /// If it cannot be read.
     pub fn build(base: &dyn Base, base_size: usize) -> io::Result<Self> {
-        Self::with_parts(base, base_size, &[], &[])
+        Self::with_parts(base, (base_size, &[]), (0, &[]))
     }
 
-    /// Reads a base, except the parts that it shares with the target. Both lists are ordered by the parts' start.
+    /// Reads a base, except the parts that it shares with the target. Each file has its size, and its parts in the order
+    /// of their start.
     ///
     /// # Errors
     /// If it cannot be read.
-    pub fn with_parts(base: &dyn Base, base_size: usize, of_base: &[Part], of_target: &[Part]) -> io::Result<Self> {
+    pub fn with_parts(
+        base: &dyn Base,
+        (base_size, of_base): (usize, &[Part]),
+        (target_size, of_target): (usize, &[Part]),
+    ) -> io::Result<Self> {
         if base_size > MAX_FILE_BYTES {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
@@ -76,6 +83,9 @@ impl Index {
         let mut skipped =
             Vec::from_iter(inner.map(|(part, start)| start + PIECE_BYTES..start + part.len() - PIECE_BYTES));
         skipped.sort_unstable_by_key(|range| range.start);
+        if target_size > base_size + MAX_GROWTH_BYTES {
+            skipped.clear();
+        }
         let scanned = gaps(base_size, skipped.iter());
         let bytes: usize = scanned.iter().map(ExactSizeIterator::len).sum();
         let spacing = (bytes as u64 / MAX_ANCHORS).max(MIN_ANCHOR_SPACING);

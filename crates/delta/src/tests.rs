@@ -139,9 +139,19 @@ fn only_the_ends_of_a_shared_part_are_read_from_the_base() {
     let part = |start| [Part { sha256: [7; 32], range: start..start + layer.len() }];
     let base = Counted([&random(2, 500)[..], &layer, &random(3, 70_000)].concat(), 0.into());
     let target = [&random(4, 900)[..], &layer, &random(3, 70_000)].concat();
-    let index = Index::with_parts(&base, base.0.len(), &part(500), &part(900)).unwrap();
+    let index = Index::with_parts(&base, (base.0.len(), &part(500)), (target.len(), &part(900))).unwrap();
     let pieces = target.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES));
     let difference = Vec::from_iter(pieces.flat_map(|(it, start)| encode_piece(&base, &index, start, it).unwrap()));
     assert!(difference.len() < 3000 && base.1.get() < 8 << 20, "{} bytes, {:?} read", difference.len(), base.1);
     assert!(rebuild(&difference, &base.0, 0).0 == target);
+}
+
+#[test]
+fn a_changed_copy_of_a_shared_part_costs_little() {
+    let base = random(1, 6 << 20);
+    let parts = [Part { sha256: [7; 32], range: 0..base.len() }];
+    let target = [&base[..], b"changed", &base[7..]].concat();
+    let index = Index::with_parts(&base, (base.len(), &parts), (target.len(), &parts)).unwrap();
+    let pieces = target.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES));
+    assert!(pieces.map(|(it, start)| encode_piece(&base, &index, start, it).unwrap().len()).sum::<usize>() < 3000);
 }

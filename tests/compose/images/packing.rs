@@ -208,6 +208,6 @@ fn the_engine_gets_only_the_layers_that_it_lacks_and_the_image_survives_a_prune(
             format!("docker image prune -af >&2; docker save {image} > /dev/null; docker run --rm {image} cat /page");
         assert_eq!(fleet.engine.shell(&check), page);
     }
-    fleet.worker.wait_log(&["loaded only the new layers", "reused_layers=1"]);
+    fleet.worker.wait_log(&["loaded an image", "reused_layers=1"]);
     fleet.stop();
 }

@@ -197,9 +197,8 @@ impl Store<'_> {
         let outlet = &mut Outlet::new(self.context, self.origin.clone()).replying_to(&event.watchers);
         let mut replier = Replier { outlet, correlation: meta.get("correlation"), stale_seconds: None };
         let mut is_outage = false;
-        let (result, kv_meta) = match Command::parse(meta) {
+        let (result, command) = match Command::parse(meta) {
             Ok(command) => {
-                let kv_meta = literal!({"op": command.name, "key": command.key.to_owned()});
                 let result = match answer {
                     Some(Ok(answer)) => {
                         replier.stale_seconds = answer.stale_seconds;
@@ -213,15 +212,16 @@ impl Store<'_> {
                 };
                 is_outage =
                     result.as_ref().is_err_and(|error| is_transient(error) || self.is_refusal(error, &command, value));
-                (result, kv_meta)
+                (result, Some(command))
             }
-            Err(error) => (Err(error), Value::null()),
+            Err(error) => (Err(error), None),
         };
         let is_success = result.is_ok();
         match result {
             Ok(()) => ticket.ack(),
             // A failed comparison is a regular result, so it does not count as a dropped event.
             Err(error) if self.context.has_error_output() || error.is::<CasMismatchError>() => {
+                let kv_meta = command.map(|it| literal!({"op": it.name, "key": it.key.to_owned()})).unwrap_or_default();
                 replier
                     .send(
                         Port::Err,

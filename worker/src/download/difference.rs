@@ -32,7 +32,7 @@ pub(crate) struct LocalBase {
     pub(crate) path: PathBuf,
     /// Opens `path`. Blocks.
     pub(crate) open: fn(PathBuf) -> io::Result<Box<dyn Base>>,
-    /// Whether it cannot be evicted, so that the download may [refer](reference) to it.
+    /// Whether it stays until the download is unpacked, so that the download may [refer](reference) to it.
     pub(crate) is_in_use: bool,
 }
 

@@ -5,7 +5,7 @@ use super::run_state::FENCE;
 use super::uplink::{TaskStore, is_retryable};
 use longshore_http::topics::Store;
 use longshore_wire::kv::WriteId;
-use longshore_wire::topic::{Append, TopicReply, TopicRequest};
+use longshore_wire::topic::{Append, MIN_PAGE_BYTES, TopicReply, TopicRequest};
 use longshore_wire::worker::TaskTopic;
 use longshore_wire::{Code, Failure, RequestId};
 use std::sync::Arc;
@@ -39,23 +39,27 @@ impl TaskTopics {
         }
         let call = TaskTopic { task: self.store.task.clone(), fence: FENCE.try_get().ok(), write: None, request };
         if matches!(&call.request, TopicRequest::Read(read) if read.wait) {
-            return self.follow(&call).await;
+            return self.follow(call).await;
         }
         let (_permit, write) = self.store.admit(id).await?;
         self.store.uplink.call_topic(&TaskTopic { write: Some(write), ..call }).await
     }
 
     /// Waits for a follower's next page, retrying through any outage until the task closes the stream.
-    async fn follow(&self, call: &TaskTopic) -> Result<TopicReply, Failure> {
+    async fn follow(&self, mut call: TaskTopic) -> Result<TopicReply, Failure> {
         let _permit = self.followers.try_acquire().map_err(|_| {
             let message =
                 format!("this task has reached its limit of {MAX_FOLLOWERS} topic streams; read several partitions in one stream");
             Failure::new(Code::Busy, message)
         })?;
         loop {
-            match self.store.uplink.call_topic(call).await {
+            match self.store.uplink.call_topic(&call).await {
                 Err(failure) if failure.code == Code::NotConnected || is_retryable(failure.code) => {}
                 result => return result,
+            }
+            // A large page may never arrive over a line that has begun to fail.
+            if let TopicRequest::Read(read) = &mut call.request {
+                read.page_bytes = MIN_PAGE_BYTES;
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }

@@ -81,8 +81,8 @@ impl Pair {
     /// Blocks.
     fn build_index(&self) -> io::Result<Index> {
         // A binary has no parts.
-        let [of_base, of_target] = [&self.base, &self.target].map(|file| parts::list(file).map(|(_, parts)| parts));
-        Index::with_parts(&self.base, self.base_size, &of_base.unwrap_or_default(), &of_target.unwrap_or_default())
+        let list = |file| parts::list(file).map(|(_, parts)| parts).unwrap_or_default();
+        Index::with_parts(&self.base, (self.base_size, &list(&self.base)), (self.target_size, &list(&self.target)))
     }
 
     /// Reads the target from `offset` to the end of that piece. Blocks.

@@ -7,14 +7,22 @@ use super::{INDEX_FILE, ImageError, MANIFEST_FILE, SavedImage, distinct, header}
 use longshore_wire::Digest;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use std::io::Write;
-use tar::Builder;
+use std::io::{Read as _, Write};
+use tar::{Builder, Header};
 
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 impl SavedImage {
-    /// Writes the image under `name`, without its first `present` layers. Compressed layers do not have the digests that
-    /// the result names, so the caller must check what the engine makes of it.
+    /// Whether every layer starts like a tar, so that its digest is its `diff_id`.
+    pub fn is_uncompressed(&self) -> bool {
+        self.layers.iter().all(|layer| {
+            let mut header = Header::new_old();
+            self.files.open(&layer.path).is_ok_and(|mut file| file.read_exact(header.as_mut_bytes()).is_ok())
+                && (header.as_ustar().is_some() || header.as_gnu().is_some() || header.as_bytes() == &[0; 512])
+        })
+    }
+
+    /// Writes an [uncompressed](Self::is_uncompressed) image under `name`, without its first `present` layers.
     ///
     /// # Errors
     /// Fails if reading or writing does.

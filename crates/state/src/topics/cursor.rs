@@ -21,6 +21,8 @@ pub(super) struct Cursor<'a> {
     pub(super) lost: (u64, u64),
     /// Whether a lost record at the front of a segment appears as an empty one.
     has_placeholders: bool,
+    /// Whether to read the next files into the page cache.
+    pub(super) prefetches: bool,
 }
 
 impl<'a> Cursor<'a> {
@@ -41,8 +43,16 @@ impl<'a> Cursor<'a> {
         offset: u64,
         has_placeholders: bool,
     ) -> Result<Self, Unreadable> {
-        let mut cursor =
-            Self { partition, files, chunk: None, on_disk: None, blocks: None, lost: (0, 0), has_placeholders };
+        let mut cursor = Self {
+            partition,
+            files,
+            chunk: None,
+            on_disk: None,
+            blocks: None,
+            lost: (0, 0),
+            has_placeholders,
+            prefetches: false,
+        };
         cursor.seek(offset)?;
         Ok(cursor)
     }
@@ -59,7 +69,8 @@ impl<'a> Cursor<'a> {
             return Ok(());
         }
         // A reader that has finished one file will probably read the next two.
-        if self.on_disk.is_some_and(|(segment, _)| segment.end == end)
+        if self.prefetches
+            && self.on_disk.is_some_and(|(segment, _)| segment.end == end)
             && let Some(next) = self.partition.segment_from(end)
         {
             [Some(next), self.partition.segment_from(next.end)]

@@ -12,6 +12,8 @@ use std::ops::Range;
 
 /// Bounds what the names of the records' fields add to a message.
 const MAX_PAGE_RECORDS: usize = 4096;
+/// Each takes 8 MiB of the page cache.
+const MAX_PREFETCHED_PARTITIONS: usize = 16;
 
 impl Topics {
     /// Reads one page from this replica. `value` returns what the reader gets as a record's value.
@@ -50,6 +52,9 @@ impl Topic {
             if *offset < partition.end {
                 sources.push((*number, partition, Cursor::new(partition, files, *offset)?, offset));
             }
+        }
+        if sources.len() <= MAX_PREFETCHED_PARTITIONS {
+            sources.iter_mut().for_each(|(_, _, cursor, _)| cursor.prefetches = true);
         }
         // Keyed by the next record's `seq`. A partition without one comes first, since it may end with a gap.
         let heads = sources.iter().map(|(_, _, cursor, _)| cursor.peek().map(|record| record.seq));

@@ -34,7 +34,7 @@ impl Archives {
             digest,
             path: self.path(digest),
             open: UnpackedArchive::open,
-            is_in_use: state.running.contains(&digest),
+            is_in_use: digest != target && state.running.contains(&digest),
         };
         digests.into_iter().take(MAX_OFFERED_BASES).map(base).collect()
     }

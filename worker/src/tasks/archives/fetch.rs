@@ -3,10 +3,11 @@
 use super::Archives;
 use crate::clock::boot_ms;
 use crate::data_dir::create_traversable_dir;
-use crate::download::{DownloadSource, PartialDownload, disk_failure, file_digest, run_blocking};
-use longshore_archive::{ArchiveError, Fingerprint, Limits, peek, repair, unpack, unpacked_size};
+use crate::download::{DownloadSource, PartialDownload, disk_failure, run_blocking};
+use longshore_archive::{ArchiveError, Fingerprint, Hashing, Limits, peek, repair, unpack, unpacked_size};
 use longshore_wire::{Code, Digest, Failure};
 use std::fs::File;
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -71,7 +72,7 @@ impl Archives {
     #[cfg(test)]
     pub(crate) async fn insert(self: &Arc<Self>, digest: Digest, bytes: &[u8]) -> Result<(), Failure> {
         let partial = self.downloader.spool.claim(digest).await;
-        std::io::Write::write_all(&mut partial.open()?, bytes).map_err(disk_failure)?;
+        io::Write::write_all(&mut partial.open()?, bytes).map_err(disk_failure)?;
         self.install(digest, partial).await
     }
 
@@ -104,7 +105,10 @@ impl Archives {
         let partial = self.downloader.spool.claim(digest).await;
         let Some(file) = self.open_download(digest, &partial)? else { return Ok(()) };
         let source = DownloadSource::Archive(digest, size);
-        let mut is_rebuilt = self.downloader.try_difference(source, self.bases(digest), &file).await;
+        let bases = self.bases(digest);
+        // The download refers to these, even if their tasks stop meanwhile.
+        let _pins = Vec::from_iter(bases.iter().filter(|base| base.is_in_use).map(|base| self.pin(base.digest)));
+        let mut is_rebuilt = self.downloader.try_difference(source, bases, &file).await;
         self.remove_corrupt_copy(digest).await?;
         if is_rebuilt.as_ref().is_err_and(|failure| failure.code == Code::NoSpace) {
             // The download may fit now that the corrupt copy is gone.
@@ -168,24 +172,26 @@ impl Archives {
     fn unpack(&self, digest: Digest, partial: &PartialDownload) -> Result<(), Failure> {
         let limits = Limits::default();
         let dir = self.path(digest);
-        let file = partial.open()?;
+        let bases = self.bases(digest);
+        let has_digest = || {
+            let mut hash = Hashing::new(io::sink());
+            partial.content(bases.clone()).is_ok_and(|mut it| io::copy(&mut it, &mut hash).is_ok())
+                && hash.finish().0 == digest
+        };
         let to_failure = |error| {
             let message = format!("archive {digest}: {error}");
             match error {
                 ArchiveError::Io { source, .. } => disk_failure(source),
-                _ if file_digest(&file).is_ok_and(|actual| actual == digest) => {
-                    Failure::new(Code::Unsupported, message)
-                }
+                _ if has_digest() => Failure::new(Code::Unsupported, message),
                 _ => {
                     partial.discard();
                     Failure::new(Code::Corrupt, message)
                 }
             }
         };
-        let bases = self.bases(digest);
         let needed = unpacked_size(&peek(partial.content(bases.clone())?, &limits).map_err(to_failure)?);
         create_traversable_dir(&self.dir).map_err(disk_failure)?;
-        let reader = partial.reader(bases, needed, &self.downloader.spool.budget)?;
+        let reader = partial.reader(bases.clone(), needed, &self.downloader.spool.budget)?;
         if dir.is_dir() {
             return repair(reader, digest, &limits, &dir).map_err(to_failure);
         }

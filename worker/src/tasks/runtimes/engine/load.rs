@@ -1,6 +1,7 @@
 //! Provides an image from a file in an archive.
 
 use super::image::{archive_tag, loading_tag, tags};
+use super::store::Store;
 use super::transfer::Transfer;
 use super::{Engine, Error, elements};
 use longshore_archive::image::{ImageError, OWN_ARCHITECTURE, SavedImage};
@@ -44,18 +45,23 @@ pub(crate) async fn load(engine: &Engine, archive: &Path, file: &str, progress: 
     }
     // At worst the engine first stores the whole file, and then unpacks the layers that it lacks.
     let shared = present.iter().map(|image| count_shared_layers(image, &saved.config)).max().unwrap_or(0);
-    let measure = move || (saved.layers[shared..].iter().map(|layer| saved.unpacked_size(layer)).sum::<u64>(), saved);
-    let (unpacked, saved) = spawn_blocking(measure).await.map_err(io::Error::other)?;
+    let measure = move || {
+        let unpacked: u64 = saved.layers[shared..].iter().map(|layer| saved.unpacked_size(layer)).sum();
+        (unpacked, saved.is_uncompressed(), saved)
+    };
+    let (unpacked, is_uncompressed, saved) = spawn_blocking(measure).await.map_err(io::Error::other)?;
     let size = saved.size() + unpacked;
     // The containerd image store names an image before it unpacks it, so only a finished load gives the final name.
     let loading = loading_tag(&name);
     let load = async {
-        let saved = Arc::new(saved);
-        if shared > 0 && load_partial(engine, &saved, &loading, shared, progress).await? {
-            tracing::info!(file, reused_layers = shared, "loaded only the new layers of an image");
+        let store = engine.store().await;
+        // Podman drops the health check of an OCI layout.
+        if shared > 0 && is_uncompressed && !store.is_podman {
+            let reused_layers = load_new_layers(engine, &store, (Arc::new(saved), shared), &loading, progress).await?;
+            tracing::info!(file, reused_layers, "loaded an image");
         } else {
-            let name = loading.clone();
-            send(engine, move |out| saved.write_as_saved(out, &[&name]), progress).await?;
+            let loading = loading.clone();
+            send(engine, move |out| saved.write_as_saved(out, &[&loading]), progress).await?;
         }
         // Another task may have loaded the same file, and removed that name.
         if let Err(error) = engine.tag(&loading, &name).await
@@ -71,26 +77,32 @@ pub(crate) async fn load(engine: &Engine, archive: &Path, file: &str, progress: 
     Ok(name)
 }
 
-/// Loads an image without its first `shared` layers. Returns false if the engine needs them: it may have them in another
-/// compression, a prune may have removed them just now, and Podman takes only whole files.
-async fn load_partial(
+/// Loads an image without its first `shared` layers, and returns how many the engine has reused. It gets them after all if
+/// it has them only in another compression, or if a prune has just removed them.
+async fn load_new_layers(
     engine: &Engine,
-    saved: &Arc<SavedImage>,
+    store: &Store,
+    (saved, shared): (Arc<SavedImage>, usize),
     name: &str,
-    shared: usize,
     progress: &AtomicU64,
-) -> Result<bool, Error> {
-    let (image, tag) = (Arc::clone(saved), name.to_owned());
-    if let Err(error) = send(engine, move |out| image.write_partial(out, &tag, shared), progress).await {
+) -> Result<usize, Error> {
+    let send_from = |present| {
+        let (saved, name) = (Arc::clone(&saved), name.to_owned());
+        send(engine, move |out| saved.write_partial(out, &name, present), progress)
+    };
+    if let Err(error) = send_from(shared).await {
         tracing::debug!(%error, "the engine has refused an image without its first layers");
-    } else if let Ok(loaded) = engine.get(&format!("/images/{name}/json?manifests=true")).call().await
-        && is_equal(&loaded, &saved.config)
-        // The containerd image store reports success even if blobs are missing.
-        && elements(&loaded["Manifests"]).iter().all(|manifest| manifest["Available"] == true)
-    {
-        return Ok(true);
+    } else if !store.is_containerd || has_all_blobs(engine, name).await {
+        return Ok(shared);
     }
-    engine.delete(&format!("/images/{name}")).await.map(|()| false)
+    engine.delete(&format!("/images/{name}")).await?;
+    send_from(0).await.map(|()| 0)
+}
+
+/// The containerd image store accepts an image that lacks blobs. It tells only from Docker 28 on.
+async fn has_all_blobs(engine: &Engine, name: &str) -> bool {
+    let image = engine.get(&format!("/images/{name}/json?manifests=true")).call().await;
+    image.is_ok_and(|image| image["Manifests"][0]["Available"] == true)
 }
 
 async fn send(

@@ -15,6 +15,7 @@ const CONTAINERD_DATABASE: &str = "io.containerd.metadata.v1.bolt/meta.db";
 
 pub(super) struct Store {
     pub(super) is_containerd: bool,
+    pub(super) is_podman: bool,
     /// `None` if the worker does not see the engine's directory, as from inside a container.
     pub(super) disk: Option<File>,
 }
@@ -28,7 +29,7 @@ impl Engine {
         // Only root may read the directory, but anyone may measure its disk.
         let disk =
             rustix::fs::open(root, rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC, rustix::fs::Mode::empty());
-        Store { is_containerd, disk: disk.ok().map(File::from) }
+        Store { is_containerd, is_podman: info["BuildahVersion"].is_string(), disk: disk.ok().map(File::from) }
     }
 }
 
