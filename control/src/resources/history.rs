@@ -26,13 +26,15 @@ const SWEEP_PAUSE_FACTOR: u32 = 20;
 const LOST_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// A reader skips lost records only if the nodes were asked this recently, because an operator may have put them back.
 const LOSS_LIFETIME: Duration = Duration::from_secs(1);
-const CHECK_BYTES_PER_SECOND: f64 = 32e6;
-/// The pause between two checks of all files is this many times as long as one, and at least [`MIN_CHECK_PAUSE`].
+const CHECK_BYTES_PER_SECOND: usize = 32_000_000;
+/// The pause between two checks of all files is this many times as long as one takes at that rate, and at least
+/// [`MIN_CHECK_PAUSE`].
 const CHECK_PAUSE_FACTOR: u32 = 100;
 const MIN_CHECK_PAUSE: Duration = Duration::from_secs(10);
 /// Limits the threads that wait for the disk, so that readers of old records leave it to the log.
 const MAX_READS: usize = 4;
-const MAX_FETCHES: usize = 4;
+/// Each holds a file in memory. Several share the disk's flushes.
+const MAX_FETCHES: usize = 8;
 /// Enough for one segment at 1 Mbit/s.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -127,7 +129,8 @@ impl History {
             tracing::warn!(file = %path.display(), "a file of records is damaged; asking the other control nodes for it");
         }
         let (mut copies, mut silent) = (vec![own], Vec::new());
-        for peer in self.holders() {
+        let asked = self.holders();
+        for peer in asked.iter().copied() {
             match self.fetch(peer, segment).await {
                 Ok(copy) if segment.is_intact(&copy) => return self.store(segment.id, copy).await,
                 Ok(copy) => copies.push(copy),
@@ -147,6 +150,10 @@ impl History {
         let Some((topic, _)) = state.topics().segments(segment.id.number).find(|(_, it)| it.id == segment.id) else {
             return Ok(());
         };
+        // A node that was catching up may not have known the others yet.
+        silent.extend(
+            self.holders().into_iter().filter(|peer| !asked.contains(peer)).map(|peer| state.nodes().node_name(peer)),
+        );
         if !silent.is_empty() {
             let (topic, silent) = (topic.name(), silent.join("; "));
             let message =
@@ -262,13 +269,15 @@ impl History {
         let mut pause = MIN_CHECK_PAUSE;
         loop {
             sleep(pause).await;
-            let started = Instant::now();
+            let mut bytes = 0;
             for segment in self.segments(0, |segment| segment.unwritten().is_none() && !self.files().needs(segment)) {
-                sleep(Duration::from_secs_f64(segment.size as f64 / CHECK_BYTES_PER_SECOND)).await;
+                bytes += segment.size;
+                sleep(Duration::from_secs_f64(segment.size as f64 / CHECK_BYTES_PER_SECOND as f64)).await;
                 // The fetch loop repairs what this finds.
                 let _ = self.on_files(move |files| files.check(&segment)).await;
             }
-            pause = MIN_CHECK_PAUSE.max(CHECK_PAUSE_FACTOR * started.elapsed());
+            pause =
+                MIN_CHECK_PAUSE.max(CHECK_PAUSE_FACTOR * Duration::from_secs((bytes / CHECK_BYTES_PER_SECOND) as u64));
         }
     }
 
