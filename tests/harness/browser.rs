@@ -2,6 +2,7 @@
 
 use crate::harness::http::Connection;
 use crate::harness::process::{WAIT_TIMEOUT, wait_for};
+use crate::harness::slots::{Slot, Slots};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use longshore_testkit::find_executable;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
@@ -27,6 +28,9 @@ const CHROMIUM_FLAGS: [&str; 10] = [
     "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup,InitialWebUI,WebUIReloadButton,PreloadTopChromeWebUI",
 ];
 
+/// With more on two cores, waits run into their time limits.
+static BROWSERS: Slots = Slots::new(3);
+
 /// A headless Chromium session. The browser and its driver are killed when this is dropped.
 pub(crate) struct Browser {
     driver: Child,
@@ -37,6 +41,7 @@ pub(crate) struct Browser {
     /// The handle of the window to which commands go.
     window: RefCell<Value>,
     dir: TempDir,
+    _slot: Slot,
 }
 
 /// One browser window.
@@ -51,12 +56,13 @@ impl Browser {
     pub(crate) fn start() -> Option<Self> {
         let chromium = find_executable("chromium")?;
         let mut driver = Command::new(find_executable("chromedriver")?);
+        let _slot = BROWSERS.acquire();
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         driver.arg("--port=0").env("HOME", dir.path()).env("TMPDIR", dir.path()).stdout(File::create(&log).unwrap());
         let driver = driver.process_group(0).spawn().unwrap();
         let mut browser =
-            Self { driver, address: String::new(), session: String::new(), window: RefCell::default(), dir };
+            Self { driver, address: String::new(), session: String::new(), window: RefCell::default(), dir, _slot };
         browser.address = wait_for("ChromeDriver", || {
             let log = fs::read_to_string(&log).unwrap();
             let port = log.split_once("successfully on port ").and_then(|(_, rest)| rest.split_once('.'));
@@ -68,7 +74,7 @@ impl Browser {
             args.push("--no-sandbox");
         }
         // The certificates of the tests' proxies come from throwaway authorities.
-        let options = json!({"acceptInsecureCerts": true, "goog:chromeOptions": {"binary": chromium, "args": args}});
+        let options = json!({"acceptInsecureCerts": true, "timeouts": {"script": WAIT_TIMEOUT.as_millis() as u64}, "goog:chromeOptions": {"binary": chromium, "args": args}});
         let session = browser.post("session", &json!({"capabilities": {"alwaysMatch": options}}));
         browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
         Some(browser)

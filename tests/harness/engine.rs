@@ -5,13 +5,13 @@
 //! of a Podman installation.
 
 use crate::harness::process::{Process, wait_for};
+use crate::harness::slots::{Slot, Slots};
 use longshore_archive::compose::Compose;
 use longshore_testkit::{has_executables, has_root, or_skip};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Child, Command};
-use std::sync::{Condvar, Mutex};
 use tempfile::TempDir;
 
 /// Where `.ci/docker` unpacks the current Docker.
@@ -57,27 +57,8 @@ impl Kind {
     }
 }
 
-/// How many more engines may run. Health checks and probes cost CPU time for as long as a test takes, so with more
-/// engines, two cores do little else.
-static FREE_SLOTS: Mutex<usize> = Mutex::new(4);
-static SLOT_FREED: Condvar = Condvar::new();
-
-/// The right to run an engine.
-struct Slot;
-
-impl Slot {
-    fn acquire() -> Self {
-        *SLOT_FREED.wait_while(FREE_SLOTS.lock().unwrap(), |free| *free == 0).unwrap() -= 1;
-        Self
-    }
-}
-
-impl Drop for Slot {
-    fn drop(&mut self) {
-        *FREE_SLOTS.lock().unwrap() += 1;
-        SLOT_FREED.notify_one();
-    }
-}
+/// Health checks and probes cost CPU time for as long as a test takes, so with more engines, two cores do little else.
+static ENGINES: Slots = Slots::new(4);
 
 /// A private `dockerd` in its own network namespace, which is stopped when dropped.
 pub(crate) struct Engine {
@@ -94,13 +75,13 @@ impl Engine {
     /// Starts a private Docker engine. Returns `None`, so that the test is skipped, if none can run on this machine.
     pub(crate) fn start() -> Option<Self> {
         // Use a separate network namespace: an engine started with `--bridge=none` deletes the host engine's bridge.
-        Self::spawn("unshare --net", "--iptables=false --bridge=none", Some(Slot::acquire()))
+        Self::spawn("unshare --net", "--iptables=false --bridge=none", Some(ENGINES.acquire()))
     }
 
     /// Starts an engine with a bridge and the image `box:1`, which is BusyBox. `enter` is a command that provides a
     /// network namespace of the test's own, and runs its arguments there.
     pub(crate) fn for_compose(enter: &str) -> Option<Self> {
-        Self::with_bridge(enter, Some(Slot::acquire()))
+        Self::with_bridge(enter, Some(ENGINES.acquire()))
     }
 
     /// Starts a test's second engine. Tests that waited for a second slot could block each other.

@@ -39,6 +39,7 @@ pub(crate) mod secrets;
 pub(crate) mod shell;
 pub(crate) mod single;
 pub(crate) mod sites;
+pub(crate) mod slots;
 pub(crate) mod small_disk;
 pub(crate) mod troy;
 pub(crate) mod workers;

@@ -288,6 +288,8 @@ async fn unchanged_pieces_stay_in_a_running_base_and_are_downloaded_if_that_is_l
         assert_eq!(fs::read(fixture.partial_path()).unwrap()[PIECE_BYTES..][..4096], [0; 4096]);
         if loses_base {
             archives.remove(old).unwrap();
+            // The owner repeats its request.
+            assert_eq!(archives.fetch(fixture.digest, Some(fixture.size)).await.unwrap_err().code, Code::Corrupt);
         }
         *fixture.owner.differences.lock().unwrap() = vec![Vec::new()];
         archives.fetch(fixture.digest, Some(fixture.size)).await.unwrap();
