@@ -159,8 +159,7 @@ pub(crate) struct CompactionLimits {
     pub(crate) purge_threshold_bytes: usize,
     /// How much of the log a purge by size retains for slightly lagging followers.
     pub(crate) trailing_bytes: usize,
-    /// Maximum size of the log that is retained so that a follower can catch up after the snapshot that it is
-    /// receiving.
+    /// Maximum size of the log that is retained for a follower that is slow, or that is receiving a snapshot.
     pub(crate) max_retained_bytes: usize,
 }
 

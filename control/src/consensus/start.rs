@@ -160,6 +160,7 @@ impl Group {
             reversion: reversion.clone(),
             peers: options.peers.clone(),
             log: log.clone(),
+            max_log_bytes: options.limits.max_retained_bytes,
             retained_snapshot: retained_snapshot.clone(),
             snapshots: snapshots.clone(),
             advertised: advertised.clone(),

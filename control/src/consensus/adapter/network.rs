@@ -37,6 +37,8 @@ const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(200);
 pub(in crate::consensus) struct Network {
     pub(in crate::consensus) peers: Peers,
     pub(in crate::consensus) log: Log,
+    /// The size of the log beyond which a follower may not delay a purge.
+    pub(in crate::consensus) max_log_bytes: usize,
     /// The snapshot that is retained while it is being sent to a follower, so that a retry can resume it.
     pub(in crate::consensus) retained_snapshot: RetainedSnapshot,
     pub(in crate::consensus) snapshots: Snapshots,
@@ -128,6 +130,13 @@ impl RaftNetworkV2<Types> for RaftClient {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendResult<Types>, RpcError> {
+        // openraft purges nothing while a stream is behind the purge. After an error it does, and sends a snapshot.
+        let Network { log, max_log_bytes, retained_snapshot, .. } = &self.network;
+        if rpc.entries.first().is_some_and(|first| first.log_id.index <= retained_snapshot.purge_index())
+            && log.bytes_after(None) > *max_log_bytes
+        {
+            return Err(rpc_error(&Failure::new(Code::Unavailable, "the follower is too far behind")));
+        }
         if let Some(committed) = &rpc.leader_commit {
             self.network.advertised.record(committed.index);
         }

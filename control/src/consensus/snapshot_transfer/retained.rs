@@ -82,6 +82,11 @@ impl RetainedSnapshot {
         self.state().file.take_if(|file| file.size > max_bytes);
     }
 
+    /// The index up to which a purge has been requested.
+    pub(in crate::consensus) fn purge_index(&self) -> u64 {
+        self.state().purged
+    }
+
     /// Records that the log is purged up to `upto`, and releases the retained snapshot if it ends before that.
     pub(in crate::consensus) fn record_purge(&self, upto: u64) {
         let mut state = self.state();

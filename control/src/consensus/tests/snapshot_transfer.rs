@@ -288,3 +288,34 @@ async fn new_follower_catches_up_under_continuous_writes() {
     follower.stop().await;
     leader.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_follower_gets_a_snapshot_instead_of_holding_the_log() {
+    let limits = CompactionLimits {
+        check_interval: Duration::from_millis(20),
+        snapshot_threshold_bytes: 64 << 10,
+        trailing_entries: 1,
+        max_retained_bytes: 1 << 20,
+        ..CompactionLimits::default()
+    };
+    let (dir, follower_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let leader = TestNode::start_with_limits(dir.path(), 1, any_port(), vec![], bootstrap(), limits).await.unwrap();
+    let listener = TcpListener::bind(any_port()).await.unwrap();
+    let proxy = uri(listener.local_addr().unwrap());
+    let mut tasks = JoinSet::new();
+    tasks.spawn(slow_proxy(listener, leader.address));
+    let follower = TestNode::start_hidden(follower_dir.path(), 2, vec![proxy], limits).await.unwrap();
+    leader.add(&follower).await;
+    follower.wait_until("replication starts", |group| group.status().applied.is_some()).await;
+
+    // The link needs half a second for each value.
+    for _ in 0..40 {
+        leader.put("large", &"x".repeat(512 << 10)).await.unwrap();
+    }
+    let last_index = leader.group.status().last_index;
+    follower.wait_until("the follower catches up", |group| group.status().applied >= last_index).await;
+    follower.wait_until("a snapshot is installed", |group| group.engine().metrics.snapshot_installs.get() > 0).await;
+    tasks.shutdown().await;
+    follower.stop().await;
+    leader.stop().await;
+}
