@@ -564,7 +564,12 @@ class _Connection:
 
     def send(self, method: str, path: str, body: bytes, headers: Mapping[str, str], timeout: float) -> None:
         prefix = self.url.path.rstrip("/") if self.url.netloc else ""
-        fields = {"Host": self.url.netloc or "localhost", "Content-Length": len(body), **self._server.headers, **headers}
+        fields = {
+            "Host": self.url.netloc or "localhost",
+            "Content-Length": len(body),
+            **self._server.headers,
+            **headers,
+        }
         lines = [f"{method} {prefix}{path} HTTP/1.1", *[f"{name}: {value}" for name, value in fields.items()]]
         if " " in path or not "".join(lines).isprintable():
             raise ValueError("the path has a blank, or the path or a header has a control character")
