@@ -35,8 +35,8 @@ const MIN_CHECK_PAUSE: Duration = Duration::from_secs(10);
 const MAX_READS: usize = 4;
 /// Each holds a file in memory. Several share the disk's flushes.
 const MAX_FETCHES: usize = 8;
-/// Enough for one segment at 1 Mbit/s.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(180);
+/// Enough for [`MAX_FETCHES`] segments that share 1 Mbit/s.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(360);
 
 /// Cheap to clone.
 #[derive(Debug, Clone)]
