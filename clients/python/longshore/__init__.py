@@ -408,7 +408,7 @@ class Client:
             backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
 
     def _until(self, deadline: float) -> Client:
-        # `copy.copy` takes ten times as long.
+        # Every write and reply comes here, and `copy.copy` is slower.
         client = object.__new__(type(self))
         client.__dict__.update(self.__dict__, timeout=deadline - time.monotonic())
         return client
@@ -566,6 +566,7 @@ class _Connection:
         prefix = self.url.path.rstrip("/") if self.url.netloc else ""
         fields = {
             "Host": self.url.netloc or "localhost",
+            "Accept-Encoding": "identity",
             "Content-Length": len(body),
             **self._server.headers,
             **headers,
