@@ -130,7 +130,7 @@ class Rows:
             "the command": lambda: run(*self.map, "work/square", "--lines", stdin="7\n" * count),
             "Ray": lambda: ray.get([square.remote(number) for number in range(count)]),
         }
-        compare("a Python function in a living process", count, "jobs/s", sides)
+        compare("a Python function in a long-running process", count, "jobs/s", sides)
         ray.shutdown()
 
     def process(self) -> None:
